@@ -91,8 +91,6 @@ pub struct Attempt {
     pub queue: Option<QueueId>,
     pub placement: Option<Placement>,
     pub failover: FailoverView,
-    /// False at the first feature level, where messages in flight to a consumer without acks can be lost.
-    pub protected: bool,
 }
 
 struct MessageRecord {
@@ -104,7 +102,6 @@ struct MessageRecord {
     queue: Option<QueueId>,
     placement: Option<Placement>,
     failover: FailoverView,
-    protected: bool,
     confirmed: Option<Duration>,
     /// Time at which an SQS sender got an error or stopped waiting.
     abandoned: Option<Duration>,
@@ -204,7 +201,6 @@ impl History {
             queue,
             placement: attempt.placement,
             failover: attempt.failover,
-            protected: attempt.protected,
             confirmed: None,
             abandoned: None,
             consumed: None,
@@ -317,9 +313,8 @@ impl History {
             return Ok(());
         };
         record.auto_acked += 1;
-        // Below feature level 7, and after a rewind, such a message may come again.
+        // After a rewind, such a message may come again.
         if record.auto_acked > record.attempts
-            && !Exemption::RepeatInUpgrade.applies_if(self.plan.upgrades())
             && !Exemption::RepeatAfterRewind.applies_if(self.plan.queues[queue].rewind)
         {
             return Err(format!(
@@ -356,9 +351,7 @@ impl History {
                 )),
             };
         }
-        // A replica that starts from a snapshot of the first level does not know what was delivered before.
-        let fresh = !delivery.redelivered
-            && !Exemption::RepeatInUpgrade.applies_if(!record.protected && record.deliveries > 1);
+        let fresh = !delivery.redelivered;
         record.fresh += u32::from(fresh);
         if fresh {
             self.check_copies(id)?;
@@ -559,10 +552,8 @@ impl History {
             Some(Exemption::LossInMissingQueue)
         } else if self.removals.iter().any(removes) {
             Some(Exemption::LossInPurge)
-        } else if is_interrupted {
-            Some(Exemption::LossWithoutAcks)
         } else {
-            (!record.protected).then_some(Exemption::LossAtFirstLevel)
+            is_interrupted.then_some(Exemption::LossWithoutAcks)
         }
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use leveret_amqp::value::type_name;
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::limits::{BODY_SIZE_CEILING_BYTES, TTL_MS_MAX};
-use leveret_base::{BrokerError, ErrorCode};
+use leveret_base::{BrokerError, ErrorCause, ErrorCode};
 
 /// The prefix of a direct reply-to address.
 pub const REPLY_ADDRESS_PREFIX: &[u8] = b"amq.rabbitmq.reply-to.";
@@ -82,7 +82,8 @@ pub fn check_properties(
         return Err(precondition(format!(
             "user_id property set to '{}' but authenticated user was '{user}'",
             String::from_utf8_lossy(&id),
-        )));
+        ))
+        .caused_by(ErrorCause::WrongUserId));
     }
     Ok(Admitted {
         ttl_ms,

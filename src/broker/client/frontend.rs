@@ -130,7 +130,7 @@ pub trait Frontend: Send {
     fn allow_finishing_message(&mut self, _is_allowed: bool) {}
 
     /// Asks the front end to close the connection, for example because its user was deleted.
-    fn shut_down(&mut self, reason: &str);
+    fn shut_down(&mut self, reason: &BrokerError);
 
     /// Reports that the connection's consumers, leases and exclusive queues have been released, as the front end requested.
     fn released(&mut self) {}

@@ -15,9 +15,9 @@ pub use frontend::{FailedOperation, Frontend, OutgoingMessage, StreamRunOrigin};
 pub use interceptors::MessageInterceptors;
 pub use leveret_base::SourceSequence;
 pub use request::{
-    BindingRequest, Body, COMMIT_OUTCOME_UNKNOWN, COMMIT_REFUSED, ChannelAnswer, ChannelRequest,
-    ConsumeRequest, Credentials, CreditReport, ExchangeDeclaration, Lease, LinkOptions,
-    PublishRequest, PublishRun, QueueDeclaration, SettleOutcome, Settlement,
+    BindingRequest, Body, ChannelAnswer, ChannelRequest, ConsumeRequest, Credentials, CreditReport,
+    ExchangeDeclaration, Lease, LinkOptions, PublishRequest, PublishRun, QueueDeclaration,
+    SettleOutcome, Settlement,
 };
 
 /// The header of [`ChannelRequest::Annotate`] that keeps a requeued message invisible until a time, in milliseconds since 1970.

@@ -40,12 +40,6 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// The error text of a commit that a queue has refused. It is RabbitMQ's, although nothing of the transaction has taken effect.
-pub const COMMIT_REFUSED: &str = "partial tx completion";
-/// The error text of a commit that may or may not have taken effect.
-pub const COMMIT_OUTCOME_UNKNOWN: &str =
-    "partial tx completion: the outcome of the commit is unknown";
-
 /// A request on a channel. The comments name the equivalent AMQP 0-9-1 methods.
 #[derive(Clone, Debug)]
 pub enum ChannelRequest {

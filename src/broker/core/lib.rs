@@ -28,7 +28,6 @@ mod publish;
 mod rules;
 mod work;
 
-pub use connection::authorization::CREDENTIAL_EXPIRED;
 pub use connection::handle::ClientHandle;
 pub use direct::bindings::BindingChange;
 pub use direct::message_keys::KeyOutcome;

@@ -33,7 +33,7 @@ use super::codec;
 use super::shipping::{self, BackupState, ShippingProgress, SnapshotPin, SnapshotRecipient};
 use super::snapshot::{DurableSnapshot, blocking};
 use super::types::{LogId, SnapshotMeta, StoredMembers, Vote};
-use super::{BoxStream, Group, PeerFrame};
+use super::{BoxStream, Group, PeerFrame, TransportError};
 
 const PREPARE: u8 = 1;
 const CAPTURE: u8 = 2;
@@ -51,7 +51,7 @@ const CONFIRM_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const DRAIN_POLL: Duration = Duration::from_millis(1);
 
 /// The frames of a set. They end with an error if the set cannot be read completely.
-pub type BackupFrames = BoxStream<Result<PeerFrame, String>>;
+pub type BackupFrames = BoxStream<Result<PeerFrame, TransportError>>;
 
 /// The reason why a step in the backup of a set failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,7 +64,7 @@ pub enum SetBackupError {
     ConnectionLost,
     /// The transport reported this error.
     #[error("{0}")]
-    Transport(String),
+    Transport(TransportError),
     /// The leader could not perform the step, for this reason.
     #[error("{0}")]
     Failed(String),
@@ -85,7 +85,7 @@ impl SetBackup {
         connect: impl FnOnce(BoxStream<Bytes>) -> F,
     ) -> Result<Self, SetBackupError>
     where
-        F: Future<Output = Result<BackupFrames, String>>,
+        F: Future<Output = Result<BackupFrames, TransportError>>,
     {
         let (steps, sent) = mpsc::unbounded_channel();
         let connected = timeout(
@@ -137,7 +137,7 @@ impl SetBackup {
         match answer.split_first() {
             Some((&DONE, index)) => {
                 let index = index.try_into().map(u64::from_le_bytes);
-                index.map_err(|error| SetBackupError::Transport(error_text(error)))
+                index.map_err(|error| SetBackupError::Transport(TransportError::other(error)))
             }
             Some((_, reason)) => Err(SetBackupError::Failed(
                 String::from_utf8_lossy(reason).into_owned(),
@@ -270,7 +270,9 @@ impl LeaderBackup {
 
     fn frames(self) -> BackupFrames {
         let Some(captured) = self.captured else {
-            return single(Err("the set's state was not captured".to_owned()));
+            return single(Err(TransportError::other(
+                "the set's state was not captured",
+            )));
         };
         let (shared, recipient) = (
             Arc::clone(self.group.shared()),
@@ -288,8 +290,8 @@ impl LeaderBackup {
         let failure = stream::once(async move {
             // A pin does not keep a former leader from installing its successor's snapshot, which removes entries.
             let replaced = shared.log.installs() != installs;
-            let replaced =
-                replaced.then(|| "the replica's log was replaced by a snapshot".to_owned());
+            let replaced = replaced
+                .then(|| TransportError::other("the replica's log was replaced by a snapshot"));
             progress.failure().or(replaced)
         });
         let failure = failure.filter_map(|failure| ready(failure.map(Err)));
@@ -297,7 +299,7 @@ impl LeaderBackup {
     }
 }
 
-fn single(answer: Result<PeerFrame, String>) -> BackupFrames {
+fn single(answer: Result<PeerFrame, TransportError>) -> BackupFrames {
     Box::pin(stream::once(ready(answer)))
 }
 

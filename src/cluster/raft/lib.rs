@@ -82,5 +82,6 @@ pub use shipping::TransferProgress;
 pub use spill::{Spill, SpillSnapshot, SpillTurn};
 pub use transit::TransitProgress;
 pub use transport::{
-    BoxFuture, BoxStream, Lane, NoPeersTransport, Peer, PeerFrame, Transport, TransportError,
+    BoxFuture, BoxStream, Lane, NoPeersTransport, Peer, PeerFrame, Transport, TransportCause,
+    TransportError,
 };

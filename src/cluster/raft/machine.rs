@@ -20,12 +20,15 @@ use leveret_base::Timestamp;
 pub struct MachineError {
     /// A description that an operator can act on.
     pub reason: String,
+    /// Whether the cause is the bucket, so that another replica would fail too.
+    pub lacks_bucket: bool,
 }
 
 impl MachineError {
     /// Creates an error with this reason.
     pub fn new(reason: impl Into<String>) -> Self {
         Self {
+            lacks_bucket: false,
             reason: reason.into(),
         }
     }

@@ -31,7 +31,6 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::holdings::Holdings;
-use super::room::NO_ROOM;
 use super::shared::GroupShared;
 use super::shipping::{self, ShippingProgress, SnapshotRecipient};
 use super::snapshot::{DurableSnapshot, SnapshotHandle, SnapshotSource};
@@ -120,7 +119,7 @@ fn unreachable(reason: impl ToString) -> RPCError<RaftTypes> {
 }
 
 fn is_no_room(error: &RaftResponseError) -> bool {
-    matches!(error, RaftResponseError::Peer(reason) if reason == NO_ROOM)
+    matches!(error, RaftResponseError::NoRoom)
 }
 
 fn invalid_response(error: &RaftResponseError) -> RPCError<RaftTypes> {
@@ -246,11 +245,13 @@ impl NetSnapshot<RaftTypes> for MemberClient {
         let (begin, mut cancel) = (Instant::now(), std::pin::pin!(cancel));
         let response = tokio::select! {
             response = sent => response,
-            () = wait_until_stuck(&progress) => Err(TransportError("the transfer has stalled".into())),
+            () = wait_until_stuck(&progress) => Err(TransportError::other("the transfer has stalled")),
             closed = &mut cancel => return Err(StreamingError::Closed(closed)),
         };
-        if let Some(reason) = progress.failure() {
-            return Err(StreamingError::Network(NetworkError::from_string(reason)));
+        if let Some(error) = progress.failure() {
+            return Err(StreamingError::Network(NetworkError::from_string(
+                error.text,
+            )));
         }
         let response = response.map_err(|error| StreamingError::from(unreachable(error)))?;
         let vote = wire::decode_snapshot_response(&response);

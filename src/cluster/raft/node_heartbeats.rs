@@ -132,8 +132,7 @@ impl NodeHeartbeats {
         request: &[u8],
         replica: impl Fn(SetId) -> Option<Group>,
     ) -> Result<Bytes, TransportError> {
-        let (leader, claims) =
-            decode_request(request).map_err(|error| TransportError(error.to_string()))?;
+        let (leader, claims) = decode_request(request).map_err(TransportError::other)?;
         let mut response = Vec::with_capacity(1 + claims.len());
         codec::put_version(&mut response);
         for claim in claims {

@@ -16,12 +16,13 @@ use tokio::sync::mpsc;
 
 use super::holdings::{KeptSamples, TransferStart};
 use super::machine::{MachineError, PageStore};
-use super::room::{NO_ROOM, SnapshotRoom};
+use super::room::SnapshotRoom;
 use super::shared::GroupShared;
 use super::snapshot::{SnapshotHandle, decode};
 use super::transfer::{SnapshotPart, SnapshotUnpacker, TransferError};
 use super::types::{LogId, Snapshot, SnapshotMeta, Vote};
 use super::wire;
+use super::wire::NO_ROOM;
 use super::{BoxFuture, BoxStream, Group};
 use leveret_log::{Checkpoint, Log, LogError, StagedLog};
 
@@ -109,6 +110,14 @@ enum ReceiveError {
     Snapshot(#[from] super::snapshot::SnapshotFileError),
     #[error("the snapshot is invalid or differs from the announced one")]
     Meta,
+    #[error("{0}")]
+    Other(String),
+}
+
+impl ReceiveError {
+    fn other(error: impl ToString) -> Self {
+        Self::Other(error.to_string())
+    }
 }
 
 impl Group {
@@ -118,18 +127,18 @@ impl Group {
         Box::pin(async move {
             match group.receive(frames).await {
                 Ok(bytes) => bytes,
-                Err(reason) => {
-                    let shared = group.shared();
+                Err(error) => {
+                    let (shared, reason) = (group.shared(), error.to_string());
                     if shared.log.poisoned() {
                         // Staging also syncs, and a replica must stop after a failed sync.
                         shared.fail(&reason);
                     }
                     // A restart of either node, or a change of leader, causes these.
-                    let routine = [
-                        TransferError::Interrupted.to_string(),
-                        LogError::Installing.to_string(),
-                    ];
-                    match routine.contains(&reason) {
+                    match matches!(
+                        error,
+                        ReceiveError::Transfer(TransferError::Interrupted)
+                            | ReceiveError::Log(LogError::Installing)
+                    ) {
                         true => {
                             tracing::info!(set = %shared.set, reason, "the leader must send its snapshot again")
                         }
@@ -137,13 +146,16 @@ impl Group {
                             tracing::warn!(set = %shared.set, reason, "failed to receive a snapshot from the leader")
                         }
                     }
-                    wire::put_failure(&reason)
+                    match error {
+                        ReceiveError::NoRoom => wire::put_no_room(),
+                        _ => wire::put_failure(&reason),
+                    }
                 }
             }
         })
     }
 
-    async fn receive(&self, frames: BoxStream<Bytes>) -> Result<Bytes, String> {
+    async fn receive(&self, frames: BoxStream<Bytes>) -> Result<Bytes, ReceiveError> {
         let (vote, meta, received) = match collect(self.shared(), frames).await? {
             Outcome::Complete(vote, meta, received) => (vote, meta, received),
             Outcome::StaleSender(vote) => return Ok(wire::put_snapshot_response(&vote)),
@@ -151,20 +163,16 @@ impl Group {
         let committed = self
             .raft()
             .with_raft_state(|state| state.local_committed().copied());
-        let committed = committed.await.map_err(error_text)?;
-        check_snapshot_meta(&vote, meta.last_log_id, committed).map_err(error_text)?;
+        let committed = committed.await.map_err(ReceiveError::other)?;
+        check_snapshot_meta(&vote, meta.last_log_id, committed).map_err(ReceiveError::other)?;
         let snapshot = Snapshot {
             meta,
             snapshot: SnapshotHandle::received(received),
         };
         let installed = self.raft().install_full_snapshot(vote, snapshot).await;
-        let response = installed.map_err(error_text)?;
+        let response = installed.map_err(ReceiveError::other)?;
         Ok(wire::put_snapshot_response(&response.vote))
     }
-}
-
-fn error_text(error: impl ToString) -> String {
-    error.to_string()
 }
 
 /// Checks the conditions that openraft assumes of a snapshot's vote and last log ID.
@@ -187,7 +195,7 @@ fn check_snapshot_meta(
 async fn collect(
     shared: &Arc<GroupShared>,
     mut frames: BoxStream<Bytes>,
-) -> Result<Outcome, String> {
+) -> Result<Outcome, ReceiveError> {
     if leveret_base::is_simulated() {
         return collect_buffered(shared, frames).await;
     }
@@ -199,7 +207,7 @@ async fn collect(
     loop {
         tokio::select! {
             outcome = &mut receiver => {
-                return outcome.map_err(error_text)?.map_err(error_text);
+                return outcome.map_err(ReceiveError::other)?;
             }
             frame = tokio::time::timeout(FRAME_WAIT_MAX, frames.next()), if tx.is_some() => {
                 let sent = match (frame, &tx) {
@@ -219,14 +227,14 @@ async fn collect(
 async fn collect_buffered(
     shared: &Arc<GroupShared>,
     mut frames: BoxStream<Bytes>,
-) -> Result<Outcome, String> {
+) -> Result<Outcome, ReceiveError> {
     let (tx, rx) = mpsc::unbounded_channel();
     while let Ok(Some(frame)) = tokio::time::timeout(FRAME_WAIT_MAX, frames.next()).await {
         drop(tx.send(frame));
     }
     drop(tx);
     let mut rx = rx;
-    receive_frames(shared, || rx.try_recv().ok()).map_err(error_text)
+    receive_frames(shared, || rx.try_recv().ok())
 }
 
 fn receive_frames(
@@ -254,7 +262,7 @@ pub(super) fn stage_snapshot(
     frame: impl FnMut() -> Option<Bytes>,
     filter: ItemFilter<'_>,
 ) -> Result<(Vote, SnapshotMeta, ReceivedSnapshot), String> {
-    match stage(log, pages, None, frame, filter).map_err(error_text)? {
+    match stage(log, pages, None, frame, filter).map_err(|error| error.to_string())? {
         Outcome::Complete(vote, meta, received) => Ok((vote, meta, *received)),
         Outcome::StaleSender(_) => Err("the sender is no longer the leader".to_owned()),
     }

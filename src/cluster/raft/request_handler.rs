@@ -84,7 +84,7 @@ impl Group {
     pub fn handle_appends(&self, frames: BoxStream<Bytes>) -> BoxStream<Bytes> {
         let admission = AppendAdmission::new(self.shared());
         let (admitting, refusing) = (Arc::clone(&admission), Arc::clone(&admission));
-        let refusal = std::iter::once_with(move || refusing.refusal().map(wire::put_failure));
+        let refusal = std::iter::once_with(move || refusing.refusal());
         let has_notices = Arc::new(AtomicBool::new(false));
         let (noticing, mut previous) = (Arc::clone(&has_notices), Bytes::new());
         let follower = Arc::clone(self.shared());

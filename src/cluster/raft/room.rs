@@ -26,8 +26,6 @@ use super::{GroupOptions, MachineError, RaftError};
 use leveret_base::{NodeId, SetId};
 use leveret_log::{self as log, Log, LogError};
 
-/// The reason that a follower gives when it refuses a snapshot, or has refused entries [`REFUSALS_MAX`] times in a row.
-pub(super) const NO_ROOM: &str = "the follower has too little disk space";
 const FREEING_SPACE: &str = "the follower is freeing disk space";
 const REFUSALS_MAX: u32 = 10;
 
@@ -53,7 +51,7 @@ pub(super) struct FollowerRoom {
     keeps_nothing_before: AtomicU64,
     /// The number of appends in a row that were refused.
     pub refusals: AtomicU32,
-    /// On a leader, the members that have answered [`NO_ROOM`] since the last purge. It keeps no entries for them.
+    /// On a leader, the members that have answered that they have no room since the last purge. It keeps no entries for them.
     pub stuck_members: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -107,7 +105,7 @@ struct AdmissionState {
     unwritten: VecDeque<u64>,
     /// The bytes that may be admitted before the free space is checked again.
     unchecked_bytes: u64,
-    refusal: Option<&'static str>,
+    refusal: Option<bytes::Bytes>,
 }
 
 /// Admits the requests of one stream of appends.
@@ -177,7 +175,11 @@ impl AppendAdmission {
             }
         }
         let is_stuck = room.refusals.load(Ordering::Relaxed) >= REFUSALS_MAX;
-        self.state.lock().refusal = Some(if is_stuck { NO_ROOM } else { FREEING_SPACE });
+        self.state.lock().refusal = Some(if is_stuck {
+            crate::wire::put_no_room()
+        } else {
+            crate::wire::put_failure(FREEING_SPACE)
+        });
         false
     }
 
@@ -187,9 +189,9 @@ impl AppendAdmission {
         self.answered.notify_one();
     }
 
-    /// Returns the reason if a request was refused.
-    pub fn refusal(&self) -> Option<&'static str> {
-        self.state.lock().refusal
+    /// Returns the response if a request was refused.
+    pub fn refusal(&self) -> Option<bytes::Bytes> {
+        self.state.lock().refusal.clone()
     }
 }
 

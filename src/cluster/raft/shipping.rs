@@ -24,6 +24,7 @@ use super::shared::GroupShared;
 use super::snapshot::DurableSnapshot;
 use super::types::Vote;
 use super::{BoxStream, Group, PeerFrame};
+use crate::{MachineError, TransportCause, TransportError};
 use leveret_base::NodeId;
 
 /// Frames that wait for the transport.
@@ -111,7 +112,7 @@ impl Drop for SnapshotPin {
 pub(super) struct ShippingProgress {
     taken: AtomicU64,
     reported: Mutex<Option<TransferProgress>>,
-    failure: Mutex<Option<String>>,
+    failure: Mutex<Option<TransportError>>,
     /// Held until the response arrives, so that the entries after the snapshot are still available to the receiver.
     pin: Mutex<Option<SnapshotPin>>,
 }
@@ -135,7 +136,7 @@ impl ShippingProgress {
     }
 
     /// Returns the error with which the sender ended the stream, if any.
-    pub(super) fn failure(&self) -> Option<String> {
+    pub(super) fn failure(&self) -> Option<TransportError> {
         self.failure.lock().clone()
     }
 }
@@ -205,6 +206,14 @@ fn produce(
     let _keeps_open = out.clone();
     match Shipment::new(shared, durable, out, progress).run(vote, recipient) {
         Ok(()) | Err(ShipError::ReceiverClosed) => {}
-        Err(error) => *progress.failure.lock() = Some(error.to_string()),
+        Err(error) => {
+            let cause = match error {
+                ShipError::Machine(MachineError {
+                    lacks_bucket: true, ..
+                }) => TransportCause::BucketUnreadable,
+                _ => TransportCause::Other,
+            };
+            *progress.failure.lock() = Some(TransportError::new(cause, error));
+        }
     }
 }

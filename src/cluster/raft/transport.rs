@@ -27,9 +27,76 @@ pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 pub type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send>>;
 
 /// The member could not be reached, or the connection ended.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct TransportError(pub String);
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct TransportError {
+    /// The detail that callers act on.
+    pub cause: TransportCause,
+    /// The explanation for the log.
+    pub text: String,
+}
+
+impl TransportError {
+    /// Creates an error.
+    pub fn new(cause: TransportCause, text: impl ToString) -> Self {
+        Self {
+            cause,
+            text: text.to_string(),
+        }
+    }
+
+    /// Creates an error whose cause matters to no caller.
+    pub fn other(text: impl ToString) -> Self {
+        Self::new(TransportCause::Other, text)
+    }
+}
+
+/// What has caused a [`TransportError`]. A peer sends it beside the text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TransportCause {
+    /// Anything else.
+    Other,
+    /// The host runs, but no process listens on it.
+    ConnectionRefused,
+    /// The host name does not resolve.
+    UnknownHost,
+    /// The two nodes have different secrets.
+    WrongSecret,
+    /// Only one of them has certificates.
+    OtherKindOfTls,
+    /// The peer does not use TLS.
+    WithoutTls,
+    /// One of them refuses the other's certificate.
+    Certificate,
+    /// The peer belongs to another cluster.
+    OtherCluster,
+    /// Another member has taken over the address.
+    OtherNode,
+    /// The peer is starting, and handles no control requests yet.
+    NodeStarting,
+    /// The disk of one of them has stalled.
+    DiskStalled,
+    /// The peer's replica no longer knows a message.
+    MessageGone,
+    /// Its log does not have the entry.
+    EntryMissing,
+    /// An operator has given up the message.
+    MessageDiscarded,
+    /// The message is only in the bucket.
+    MessageTiered,
+    /// The peer's replica has not reached the message yet.
+    ReplicaBehind,
+    /// The peer has failed to read the message.
+    MessageUnreadable,
+    /// A backup has waited for the bucket in vain. Starting it again would not help.
+    BucketUnreadable,
+}
+
+leveret_base::variants!(TransportCause {
+    0 => Other, 1 => ConnectionRefused, 2 => UnknownHost, 3 => WrongSecret, 4 => OtherKindOfTls, 5 => WithoutTls, 6 => Certificate,
+    7 => OtherCluster, 8 => OtherNode, 9 => NodeStarting, 10 => DiskStalled, 11 => MessageGone, 12 => EntryMissing,
+    13 => MessageDiscarded, 14 => MessageTiered, 15 => ReplicaBehind, 16 => MessageUnreadable, 17 => BucketUnreadable,
+});
 
 /// The class of a request. A transport may use one connection per lane, so that a snapshot never delays a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,7 +184,7 @@ impl Transport for NoPeersTransport {
         _lane: Lane,
         _frame: PeerFrame,
     ) -> BoxFuture<Result<Bytes, TransportError>> {
-        let error = TransportError(format!("no route to node {}", to.node));
+        let error = TransportError::other(format!("no route to node {}", to.node));
         Box::pin(async move { Err(error) })
     }
 
@@ -127,7 +194,7 @@ impl Transport for NoPeersTransport {
         _lane: Lane,
         _frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<BoxStream<Result<Bytes, TransportError>>, TransportError>> {
-        let error = TransportError(format!("no route to node {}", to.node));
+        let error = TransportError::other(format!("no route to node {}", to.node));
         Box::pin(async move { Err(error) })
     }
 
@@ -136,7 +203,7 @@ impl Transport for NoPeersTransport {
         to: &Peer,
         _frames: BoxStream<PeerFrame>,
     ) -> BoxFuture<Result<Bytes, TransportError>> {
-        let error = TransportError(format!("no route to node {}", to.node));
+        let error = TransportError::other(format!("no route to node {}", to.node));
         Box::pin(async move { Err(error) })
     }
 }

@@ -289,6 +289,9 @@ pub(super) fn decode_append_response(
     }
 }
 
+pub(super) const NO_ROOM: &str = "the follower has too little disk space";
+const NO_ROOM_CODE: u8 = 1;
+
 /// A response that is malformed or reports a failure.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RaftResponseError {
@@ -298,6 +301,9 @@ pub(super) enum RaftResponseError {
     /// The peer failed to handle the request, for this reason.
     #[error("the peer reported an error: {0}")]
     Peer(String),
+    /// The peer has too little disk space for entries or a snapshot.
+    #[error("the peer reported an error: {NO_ROOM}")]
+    NoRoom,
 }
 
 impl From<leveret_base::coding::Truncated> for RaftResponseError {
@@ -310,15 +316,36 @@ fn decode_status(bytes: &[u8]) -> Result<(u8, Reader<'_>), RaftResponseError> {
     let mut reader = Reader::new(bytes);
     codec::read_version(&mut reader)?;
     match reader.u8()? {
-        FAILED => Err(RaftResponseError::Peer(reader.text()?)),
+        FAILED => {
+            let reason = reader.text()?;
+            // Release 0.5.0 sends no code.
+            let has_no_room = reader
+                .u8()
+                .map_or(reason == NO_ROOM, |code| code == NO_ROOM_CODE);
+            Err(if has_no_room {
+                RaftResponseError::NoRoom
+            } else {
+                RaftResponseError::Peer(reason)
+            })
+        }
         status => Ok((status, reader)),
     }
 }
 
 /// Encodes the response to a request that failed.
 pub(super) fn put_failure(reason: &str) -> Bytes {
+    put_failure_with_code(reason, 0)
+}
+
+/// Encodes the response of a follower that refuses a snapshot, or keeps refusing entries, for lack of disk space.
+pub(super) fn put_no_room() -> Bytes {
+    put_failure_with_code(NO_ROOM, NO_ROOM_CODE)
+}
+
+fn put_failure_with_code(reason: &str, code: u8) -> Bytes {
     let mut out = start_frame(FAILED);
     out.put_blob(reason.as_bytes());
+    out.put_u8(code);
     out.into()
 }
 

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use leveret_base::{ClusterLevel, Feature, NodeId, PositionRun, SetId};
-use leveret_log::LogError;
+use leveret_base::{NodeId, PositionRun, SetId};
 use leveret_queue::batch;
 use leveret_raft::TransitProgress;
 
-use super::peer::{EntryRequest, PeerLinks, UNREADABLE};
+use super::peer::{EntryRequest, PeerLinks};
 use super::set_handle::ReadError;
 use super::topology_replica::SharedTopology;
+use leveret_raft::TransportCause;
 
 /// A replica that sends nothing for this long is skipped, because a consumer is waiting for the message.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -122,25 +122,23 @@ impl PeerReplicas {
                     tracing::warn!(%set, %node, ?position, "the peer's copy of the message is also corrupt")
                 }
                 Err(error) => {
-                    match error.0.strip_prefix(UNREADABLE) {
-                        Some(reason) if set.is_local() && reason == ReadError::Gone.to_string() => {
+                    match error.cause {
+                        TransportCause::MessageGone if set.is_local() => {
                             return Err(ReadError::Gone);
                         }
-                        Some(reason) if reason == ReadError::Discarded.to_string() => {
-                            return Err(ReadError::Discarded);
-                        }
-                        Some(reason) if reason == ReadError::Tiered.to_string() => {
+                        TransportCause::MessageDiscarded => return Err(ReadError::Discarded),
+                        TransportCause::MessageTiered => {
                             is_tiered = true;
                             continue;
                         }
-                        Some(reason) if reason == ReadError::Behind.to_string() => continue,
-                        Some(reason) => {
+                        TransportCause::ReplicaBehind => continue,
+                        TransportCause::MessageGone | TransportCause::EntryMissing => {
                             answers += 1;
-                            // A follower of an earlier release also says so if it is behind.
-                            is_deleted |=
-                                Some(node) == leader && is_absence(reason, position.index());
+                            is_deleted |= Some(node) == leader;
                         }
-                        None => {}
+                        // A failed read does not prove that the message is gone.
+                        TransportCause::MessageUnreadable => answers += 1,
+                        _ => {}
                     }
                     tracing::warn!(%set, %node, ?position, %error, "failed to fetch an entry from a peer")
                 }
@@ -154,16 +152,6 @@ impl PeerReplicas {
     }
 }
 
-/// Returns whether a peer's reason says that it does not have an entry, and not that it has failed to read it.
-fn is_absence(reason: &str, index: u64) -> bool {
-    let absences = [
-        ReadError::Gone,
-        LogError::Gone { index }.into(),
-        LogError::Missing { index }.into(),
-    ];
-    absences.iter().any(|error| error.to_string() == reason)
-}
-
 /// Returns the payloads before the first one that lacks an intact copy of its run's first message.
 fn intact_prefix(payloads: Vec<Bytes>, runs: &[PositionRun]) -> Vec<Bytes> {
     let intact = payloads
@@ -174,14 +162,4 @@ fn intact_prefix(payloads: Vec<Bytes>, runs: &[PositionRun]) -> Vec<Bytes> {
 }
 
 #[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn a_failed_read_does_not_prove_that_a_message_is_gone() {
-        assert!(
-            is_absence("log record 7 has been deleted", 7) && is_absence("the message is gone", 7)
-        );
-        assert!(!is_absence(&ReadError::Stopping.to_string(), 7));
-    }
-}
+mod test {}

@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::fields::FieldIndex;
-use leveret_base::{BrokerError, ErrorCode};
+use leveret_base::{BrokerError, ErrorCause, ErrorCode};
 
 use crate::types::{Value, ValueDecoder, descriptor};
 
@@ -25,6 +25,7 @@ pub struct Amqp10Error {
     pub description: String,
     /// The tag of the delivery that caused it.
     delivery_tag: Option<Bytes>,
+    cause: ErrorCause,
 }
 
 /// Creates an error.
@@ -33,6 +34,7 @@ pub fn error(condition: &'static str, description: impl Into<String>) -> Amqp10E
         condition,
         description: description.into(),
         delivery_tag: None,
+        cause: ErrorCause::Other,
     }
 }
 
@@ -68,7 +70,7 @@ impl Amqp10Error {
 
     /// Returns whether a permission is missing. As in RabbitMQ, that ends the session rather than the link.
     pub fn is_missing_permission(&self) -> bool {
-        self.condition == "unauthorized-access" && self.description.contains("refused for user")
+        self.cause == ErrorCause::MissingPermission
     }
 }
 
@@ -78,7 +80,7 @@ impl From<BrokerError> for Amqp10Error {
             ErrorCode::AccessRefused => "unauthorized-access",
             ErrorCode::NotFound => "not-found",
             ErrorCode::ResourceLocked => "resource-locked",
-            ErrorCode::PreconditionFailed if cause.text.starts_with("user_id") => {
+            ErrorCode::PreconditionFailed if cause.cause == ErrorCause::WrongUserId => {
                 "unauthorized-access"
             }
             ErrorCode::PreconditionFailed => "precondition-failed",
@@ -87,7 +89,10 @@ impl From<BrokerError> for Amqp10Error {
             ErrorCode::NotImplemented => "not-implemented",
             _ => "internal-error",
         };
-        error(condition, cause.text)
+        Self {
+            cause: cause.cause,
+            ..error(condition, cause.text)
+        }
     }
 }
 

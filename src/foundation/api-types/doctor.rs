@@ -1,7 +1,6 @@
 //! The report of `GET /api/leveret/doctor`. Nodes also send findings to each other in this form.
 
-use serde::ser::SerializeStruct;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 /// The diagnosis of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -58,11 +58,39 @@ impl ErrorCode {
     }
 }
 
+/// What has caused an error, where a caller must know more than its code. No code reads an error's text.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ErrorCause {
+    /// The code says all that a caller needs.
+    #[default]
+    Other,
+    /// The user lacks a permission for a queue, an exchange or a topic.
+    MissingPermission,
+    /// A message's `user_id` names another user.
+    WrongUserId,
+    /// The vhost or the cluster has the most queues that it may have.
+    QueueLimit,
+    /// The cluster has the most exchanges that it may have.
+    ExchangeLimit,
+    /// No exchange type has this name.
+    UnknownExchangeType,
+    /// A queue has refused a transaction's publish.
+    CommitRefused,
+    /// A commit may or may not have taken effect.
+    CommitOutcomeUnknown,
+    /// The token with which a connection has logged in has expired.
+    CredentialExpired,
+    /// Another connection has taken over an MQTT client's session.
+    SessionTakenOver,
+}
+
 /// The reason that the broker refused a client's request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct BrokerError {
     /// The kind of error.
     pub code: ErrorCode,
+    /// The detail that callers act on.
+    pub cause: ErrorCause,
     /// The explanation for the user. Where RabbitMQ has the same error, this is RabbitMQ's text.
     pub text: String,
 }
@@ -71,14 +99,28 @@ impl BrokerError {
     /// Creates an error.
     pub fn new(code: ErrorCode, text: impl Into<String>) -> Self {
         let text = text.into();
-        Self { code, text }
+        Self {
+            code,
+            cause: ErrorCause::Other,
+            text,
+        }
+    }
+
+    /// Adds the cause.
+    #[must_use]
+    pub fn caused_by(self, cause: ErrorCause) -> Self {
+        Self { cause, ..self }
+    }
+
+    /// Returns the error with which the broker ends a connection.
+    pub fn forced(text: impl Into<String>) -> Self {
+        Self::new(ErrorCode::ConnectionForced, text)
     }
 
     /// Returns the error for a request that was interrupted because the node is stopping.
     #[must_use]
     pub fn shutdown() -> Self {
-        let text = "broker forced connection closure with reason 'shutdown'";
-        Self::new(ErrorCode::ConnectionForced, text)
+        Self::forced("broker forced connection closure with reason 'shutdown'")
     }
 }
 

@@ -22,7 +22,7 @@ pub mod uuid;
 pub use clock::SIMULATED;
 pub use clock::{Clock, Millis, SystemClock, Timestamp, WallClock, is_simulated};
 pub use digest::Digest;
-pub use error::{BrokerError, ErrorCode};
+pub use error::{BrokerError, ErrorCause, ErrorCode};
 pub use hash::{HashMap, HashSet};
 pub use id::{
     ChannelId, ConsumerId, LiveRun, NodeId, PipeId, Position, PositionRun, QueueId, SessionId,

@@ -74,7 +74,7 @@ impl Frontend for Recorder {
         self.failure = Some(error);
     }
     fn set_blocked(&mut self, _: Option<&str>) {}
-    fn shut_down(&mut self, reason: &str) {
+    fn shut_down(&mut self, BrokerError { text: reason, .. }: &BrokerError) {
         panic!("the connection was closed: {reason}");
     }
     fn is_blocked(&self) -> bool {

@@ -44,6 +44,16 @@ impl EndpointError {
     pub fn has_code(&self, wanted: u16) -> bool {
         matches!(self, Self::Refused { code, .. } if *code == wanted)
     }
+
+    /// Returns whether a queue has an exclusive consumer. In AMQP 0-9-1, only the reply text tells that from a missing permission.
+    #[must_use]
+    pub fn is_exclusive_use(&self) -> bool {
+        match self {
+            Self::Unreachable { cause, .. } => cause.is_exclusive_use(),
+            Self::Refused { code, text } => *code == 403 && text.contains("exclusive use"),
+            _ => false,
+        }
+    }
 }
 
 impl From<io::Error> for EndpointError {

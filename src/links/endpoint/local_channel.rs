@@ -158,7 +158,7 @@ impl Frontend for LocalChannel {
         self.publishing_forbidden = reason.is_some();
     }
 
-    fn shut_down(&mut self, reason: &str) {
+    fn shut_down(&mut self, BrokerError { text: reason, .. }: &BrokerError) {
         self.inbox
             .fail(BrokerError::new(ErrorCode::ConnectionForced, reason));
     }

@@ -228,7 +228,7 @@ impl ExchangeLink {
         };
         match declare("x-federation-upstream", arguments).await {
             // Without the plugin, the link alone applies the hop limit.
-            Err(error) if error.has_code(503) || error.to_string().contains("exchange type") => {
+            Err(error) if error.has_code(503) || error.has_code(406) => {
                 declare("fanout", table([purpose])).await
             }
             result => result,

@@ -155,11 +155,9 @@ impl Link for &Bridge {
     }
 
     fn report_failure(&mut self, error: &EndpointError, _: Option<Duration>) {
-        let state = match error.to_string() {
-            text if text.contains("exclusive use") => {
-                "waiting for its exclusive consumer to leave".to_owned()
-            }
-            text => format!("failed: {text}"),
+        let state = match error.is_exclusive_use() {
+            true => "waiting for its exclusive consumer to leave".to_owned(),
+            false => format!("failed: {error}"),
         };
         if self.progress.lock().state != state {
             tracing::warn!(

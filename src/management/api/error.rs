@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use serde_json::{Value, json};
 
 use leveret_api_types::control::ErrorBody;
-use leveret_base::{BrokerError, ErrorCode};
+use leveret_base::{BrokerError, ErrorCause, ErrorCode};
 use leveret_core::PublishFailure;
 use leveret_core::deadline::RequestTimeout;
 
@@ -96,7 +96,7 @@ impl From<BrokerError> for ApiError {
     fn from(error: BrokerError) -> Self {
         match error.code {
             ErrorCode::NotFound => Self::not_found(),
-            ErrorCode::AccessRefused if error.text.contains("refused for user") => {
+            ErrorCode::AccessRefused if error.cause == ErrorCause::MissingPermission => {
                 Self::not_authorised("Access refused.")
             }
             ErrorCode::AccessRefused => Self::not_authorised(&error.text),

@@ -94,7 +94,7 @@ impl Frontend for Session {
         Session::set_blocked(self, reason);
     }
 
-    fn shut_down(&mut self, reason: &str) {
+    fn shut_down(&mut self, BrokerError { text: reason, .. }: &BrokerError) {
         self.shutdown(reason);
     }
 

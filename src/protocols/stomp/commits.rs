@@ -5,8 +5,8 @@
 
 use bytes::Bytes;
 
-use leveret_base::{BrokerError, ConsumerId};
-use leveret_client::{COMMIT_OUTCOME_UNKNOWN, COMMIT_REFUSED, Settlement};
+use leveret_base::{BrokerError, ConsumerId, ErrorCause};
+use leveret_client::Settlement;
 use leveret_core::Publication;
 use leveret_transport::SessionRequest;
 
@@ -107,15 +107,15 @@ impl StompSession {
         let mut receipts = all.iter().flat_map(|one| &one.receipts);
         match failure {
             None => receipts.for_each(|receipt| self.send_receipt(receipt)),
-            Some(error) if all.len() > 1 && error.text != COMMIT_OUTCOME_UNKNOWN => {
+            Some(error) if all.len() > 1 && error.cause != ErrorCause::CommitOutcomeUnknown => {
                 self.steps
                     .run_first(all.into_iter().map(|one| SessionStep::Commit(vec![one])));
             }
             Some(error) => {
                 self.receipt = self.receipt.take().or(receipts.next().cloned());
-                self.fail(&match error.text.starts_with(COMMIT_REFUSED) {
-                    true => not_confirmed(),
-                    false => StompError::from(error).fatal(),
+                self.fail(&match error.cause {
+                    ErrorCause::CommitRefused | ErrorCause::CommitOutcomeUnknown => not_confirmed(),
+                    _ => StompError::from(error).fatal(),
                 });
             }
         }

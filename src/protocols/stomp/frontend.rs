@@ -145,7 +145,7 @@ impl Frontend for StompSession {
         self.is_blocked = reason.is_some();
     }
 
-    fn shut_down(&mut self, reason: &str) {
+    fn shut_down(&mut self, BrokerError { text: reason, .. }: &BrokerError) {
         self.send_error(
             &BrokerError::new(ErrorCode::ConnectionForced, reason).into(),
             None,

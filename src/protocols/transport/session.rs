@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 
-use leveret_base::{BrokerError, ChannelId, Feature, Millis};
+use leveret_base::{BrokerError, ChannelId, Millis};
 use leveret_client::{ChannelRequest, Credentials, Frontend, SourceSequence};
 use leveret_core::{AppendToRun, ConnectionInfo, LoginError, Principal, Publication};
 
@@ -219,6 +219,6 @@ pub trait ProtocolSession: Frontend + Sized + 'static {
 
     /// Ends the session, because the node is stopping.
     fn stop(&mut self) {
-        self.shut_down(&BrokerError::shutdown().text);
+        self.shut_down(&BrokerError::shutdown());
     }
 }

@@ -204,9 +204,9 @@ impl Bucket {
     }
 
     fn describe(&self, error: &object_store::Error) -> BucketError {
-        const SERVER: &str = "the S3 server";
         let request = failed_request(error);
-        let check = match request.and_then(RetryError::body).and_then(error_code) {
+        let code = request.and_then(RetryError::body).and_then(error_code);
+        let setting = match code {
             Some("NoSuchKey" | "InvalidRange") => return BucketError::Missing,
             None if matches!(error, object_store::Error::NotFound { .. }) && request.is_none() => {
                 return BucketError::Missing;
@@ -217,7 +217,11 @@ impl Bucket {
             Some("AuthorizationHeaderMalformed" | "PermanentRedirect") => "leveret.tier.region",
             Some("NotImplemented") => "leveret.tier.encryption",
             Some("AccessDenied") => "the permissions of the credentials",
-            Some(_) => SERVER,
+            _ => "",
+        };
+        let check = match code {
+            _ if !setting.is_empty() => setting,
+            Some(_) => "the S3 server",
             None if self.settings.proxy.is_some() => {
                 "leveret.tier.proxy, leveret.tier.endpoint and the S3 server"
             }
@@ -226,7 +230,7 @@ impl Bucket {
         self.counters.errors.fetch_add(1, Relaxed);
         let (url, cause) = (self.settings.url(), summary(&root_cause(error)));
         let text = format!("a request to {url} has failed ({cause}); check {check}");
-        match check.ends_with(SERVER) {
+        match setting.is_empty() {
             true => BucketError::Unavailable(text),
             false => BucketError::Failed(text),
         }

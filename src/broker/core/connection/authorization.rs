@@ -18,9 +18,6 @@ use crate::node::caller::Caller;
 /// The wall clock is read again after this time, in case it has been set.
 const EXPIRY_CHECK_MAX: Duration = Duration::from_secs(60);
 
-/// The reason that [`leveret_client::Frontend::shut_down`] gets when the user's token expires.
-pub const CREDENTIAL_EXPIRED: &str = "credential expired";
-
 /// A connection's state for permissions that end.
 #[derive(Default)]
 pub(super) struct AuthorizationState {

@@ -31,7 +31,7 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::time::Instant;
 
-use leveret_base::{HashSet, QueueId};
+use leveret_base::{BrokerError, ErrorCause, HashSet, QueueId};
 use leveret_client::{ChannelState, Frontend};
 use leveret_cluster::{Event, LeaseStatus};
 use leveret_topology::Principal;
@@ -44,7 +44,7 @@ use crate::node::limits::reading_turn;
 use crate::node::lost_queues::EXCLUSIVE_QUEUE_LOST;
 use crate::publish::context::ClientContext;
 use crate::work::{ClientIo, PendingWork, Posted, RequestTasks, Work};
-use authorization::{AuthorizationState, CREDENTIAL_EXPIRED};
+use authorization::AuthorizationState;
 use gate::Gate;
 use publisher::ChannelPublisher;
 use registration::Registration;
@@ -293,11 +293,13 @@ impl Connection {
         }
         for command in self.signals.take_commands() {
             match command {
-                ConnectionCommand::Close(text) => self.io.frontend.shut_down(&text),
+                ConnectionCommand::Close(reason) => self.io.frontend.shut_down(&reason),
                 ConnectionCommand::LostQueues(lost)
                     if self.exclusive.iter().any(|id| lost.contains(id)) =>
                 {
-                    self.io.frontend.shut_down(EXCLUSIVE_QUEUE_LOST)
+                    self.io
+                        .frontend
+                        .shut_down(&BrokerError::forced(EXCLUSIVE_QUEUE_LOST))
                 }
                 ConnectionCommand::LostQueues(_) => {}
                 ConnectionCommand::CheckConsumers => self.check_consumers(),
@@ -326,7 +328,9 @@ impl Connection {
         if self.authorization.has_expired(user, now) {
             let peer = self.registration.endpoints().peer;
             tracing::warn!(%peer, "closing a connection, because the token of user '{user}' has expired");
-            io.frontend.shut_down(CREDENTIAL_EXPIRED);
+            io.frontend.shut_down(
+                &BrokerError::forced("credential expired").caused_by(ErrorCause::CredentialExpired),
+            );
         }
     }
 

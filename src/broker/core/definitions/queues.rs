@@ -4,11 +4,10 @@
 //! between the steps is repaired later.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use ::leveret_trace as trace;
 
-use leveret_base::{BrokerError, ErrorCode, Feature, QueueId};
+use leveret_base::{BrokerError, ErrorCause, ErrorCode, QueueId};
 use leveret_client::{self as client, ChannelAnswer};
 use leveret_cluster::LeaseStatus;
 use leveret_queue::set::{Command, Reply};
@@ -256,7 +255,8 @@ impl Caller {
                 let text = format!(
                     "cannot declare queue '{name}': queue limit in cluster ({limit}) is reached"
                 );
-                Err(channel_error(ErrorCode::PreconditionFailed, text))
+                Err(channel_error(ErrorCode::PreconditionFailed, text)
+                    .caused_by(ErrorCause::QueueLimit))
             }
             _ => Ok(()),
         }
@@ -362,7 +362,6 @@ impl Caller {
     }
 
     async fn send_purge_all(&self, record: &QueueRecord) -> Result<ChannelAnswer, BrokerError> {
-        self.send_level_to_partitions(record)?;
         self.send_purge(record, |queue| Command::PurgeAll { queue })
             .await
     }

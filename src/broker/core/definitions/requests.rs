@@ -2,7 +2,7 @@
 
 use futures_util::StreamExt;
 
-use leveret_base::{BrokerError, ErrorCode, Limit, QueueId};
+use leveret_base::{BrokerError, ErrorCause, ErrorCode, Limit, QueueId};
 use leveret_client::{self as client, ChannelAnswer};
 use leveret_cluster::SetUnavailable;
 use leveret_queue::set::Command;
@@ -90,7 +90,8 @@ impl Caller {
                 let text = format!(
                     "cannot declare exchange '{name}' in vhost '{vhost}': exchange limit of {limit} is reached"
                 );
-                Err(BrokerError::new(ErrorCode::PreconditionFailed, text))
+                Err(BrokerError::new(ErrorCode::PreconditionFailed, text)
+                    .caused_by(ErrorCause::ExchangeLimit))
             }
             _ => Ok(()),
         }

@@ -3,14 +3,13 @@
 //! They share one RPC with the management API's requests. Nodes of different releases exchange them, so their JSON must not change.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use leveret_base::{NodeId, QueueId, SessionId, SetId};
+use leveret_base::{BrokerError, ErrorCause, NodeId, QueueId, SessionId, SetId};
 
 use crate::node::Broker;
 
@@ -30,7 +29,7 @@ pub(super) enum CoreQuery {
         name: String,
         given: String,
     },
-    /// Closes a client's connection.
+    /// Closes an MQTT client's connection, whose session another has taken over.
     #[serde(rename = "close client")]
     CloseClient { session: u64, reason: String },
 }
@@ -113,12 +112,17 @@ impl Broker {
 
     fn close_own_client(&self, session: SessionId, reason: &str) {
         if let Some(client) = self.clients.get(session) {
-            client.close(reason);
+            client.close_with(BrokerError::forced(reason).caused_by(ErrorCause::SessionTakenOver));
         }
     }
 
-    /// Closes a connection on any node, if it still exists. Returns whether that node has responded.
-    pub async fn close_client(&self, node: NodeId, session: SessionId, reason: &str) -> bool {
+    /// Closes a connection that has lost its MQTT session, on any node. Returns whether that node has responded.
+    pub async fn close_displaced_client(
+        &self,
+        node: NodeId,
+        session: SessionId,
+        reason: &str,
+    ) -> bool {
         if node == self.cluster.node() {
             self.close_own_client(session, reason);
             return true;

@@ -46,9 +46,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::run::sets::Cluster;
 use leveret_base::{NodeId, SetId};
-use leveret_raft::{BackupFrames, BoxStream, Group, SetBackup, SetBackupError};
-use leveret_replication::peer::{Messages, NO_SUCH_METHOD};
-use leveret_replication::tier::BACKUP_LACKS_BUCKET;
+use leveret_raft::{BackupFrames, BoxStream, Group, SetBackup};
+use leveret_raft::{TransportCause, TransportError};
+use leveret_replication::peer::{Messages, error_of};
 
 pub(super) const MAGIC: &[u8; 8] = b"LVRTSAVE";
 pub(super) const VERSION: u32 = 1;
@@ -86,9 +86,11 @@ enum BackupError {
     ReaderGone,
     /// A set could not be captured or sent.
     Set(String),
+    /// The bucket has not provided a set's messages.
+    Bucket(String),
 }
 
-/// A set, and its backup on the leader. There is none if the leader's release cannot pause.
+/// A set, and its backup on the leader.
 type Source = (SetId, SetBackup);
 
 fn with_set_context<E: std::fmt::Display>(set: SetId) -> impl Fn(E) -> String {
@@ -117,7 +119,7 @@ async fn write_head(
 fn into_backup_frames(messages: Messages) -> BackupFrames {
     Box::pin(messages.into_stream().map(|frame| match frame {
         Ok(bytes) => Ok(vec![bytes]),
-        Err(status) => Err(status.to_string()),
+        Err(status) => Err(error_of(&status)),
     }))
 }
 
@@ -149,7 +151,7 @@ impl BackupWriter {
                             "backup cancelled: the client disconnected or stopped reading"
                         );
                     }
-                    Err(BackupError::Set(reason)) => {
+                    Err(BackupError::Set(reason) | BackupError::Bucket(reason)) => {
                         tracing::error!(reason, "backup failed");
                         let failure = Err(io::Error::other(reason));
                         drop(out.send_timeout(failure, READER_WAIT_MAX).await);
@@ -172,9 +174,7 @@ impl BackupWriter {
         let mut restarts = 0;
         loop {
             match self.send_sets(sources, out).await {
-                Err(BackupError::Set(reason))
-                    if restarts < RESTARTS_MAX && !reason.contains(BACKUP_LACKS_BUCKET) =>
-                {
+                Err(BackupError::Set(reason)) if restarts < RESTARTS_MAX => {
                     tracing::warn!(reason, "a set could not be sent; restarting the backup");
                 }
                 result => return result,
@@ -289,7 +289,7 @@ impl BackupWriter {
                     .links
                     .backup_steps(node, set, steps)
                     .await;
-                answers.map(into_backup_frames).map_err(|error| error.0)
+                answers.map(into_backup_frames)
             };
             match SetBackup::prepare(connect).await {
                 Ok(backup) => return Ok((set, backup)),
@@ -302,12 +302,18 @@ impl BackupWriter {
     async fn send_sets(&self, sources: Vec<Source>, out: &BackupSender) -> Result<(), BackupError> {
         for (set, backup) in sources {
             let failed = |why: String| BackupError::Set(with_set_context(set)(why));
+            let not_sent = |error: TransportError| match error.cause {
+                TransportCause::BucketUnreadable => {
+                    BackupError::Bucket(with_set_context(set)(error))
+                }
+                _ => failed(error.text),
+            };
             let mut frames = backup.frames().map_err(|error| failed(error.to_string()))?;
             write_head(out, BEGIN, set, 0).await?;
             loop {
                 let next = timeout(FRAME_WAIT_MAX, frames.next()).await;
                 let next = next.map_err(|_| failed("the leader stopped sending".to_owned()))?;
-                let Some(frame) = next.transpose().map_err(failed)? else {
+                let Some(frame) = next.transpose().map_err(not_sent)? else {
                     break;
                 };
                 let length = frame.iter().map(Bytes::len).sum();

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::run::health::NodeView;
 use crate::run::options::ClusterOptions;
 use leveret_base::{NodeId, PipeId};
-use leveret_net::tls::{OTHER_KIND_OF_TLS, PEER_WITHOUT_TLS};
+use leveret_raft::TransportCause;
 use leveret_replication::peer::control::PeerResponse;
 use leveret_replication::peer::{BucketAccess, NodeCondition, NodeIdentity};
 use leveret_replication::peer::{PeerHub, PeerLinks};
@@ -40,47 +40,36 @@ const SHUTDOWN_NOTICE_TIMEOUT: Duration = Duration::from_millis(300);
 /// The problem of a running process that another has replaced. It ends that process.
 const REPLACED: &str = "a copy of its data directory has started at its address, and has taken its place; do not start both again";
 
-const STALLED: &str = "its disk has stalled";
-
-/// Substrings of errors that need an operator's action, each with the advice to log.
-const ADVICE: &[(&str, &str)] = &[
-    (
-        "shared secret",
-        "the two nodes have different secrets. Give both the same leveret.cluster.secret (or RABBITMQ_ERLANG_COOKIE), or let each accept \
-         the other's with leveret.cluster.accepted_secret, and restart the one that was wrong",
-    ),
-    (
-        OTHER_KIND_OF_TLS,
-        "only one of the two nodes has the keys leveret.cluster.tls.*. While some nodes lack them, the others need \
-         leveret.cluster.tls.mode = accept",
-    ),
-    (
-        PEER_WITHOUT_TLS,
-        "it runs a release before 0.6.0, or is another program. A new node of this release can join only through an upgraded member",
-    ),
-    (
-        "certificate",
-        "one of the two nodes refuses the other's certificate. Check the files of leveret.cluster.tls.* on both; the log has the cause",
-    ),
-    (
-        "belongs to cluster",
-        "one of the two nodes uses another cluster's data directory; restart it with its own. If it has lost that, it joins again by \
-         itself, or its log says why it cannot",
-    ),
-    (
-        "failed to lookup address",
-        "its host name does not resolve here. That is normal while its pod or container is down",
-    ),
-    (STALLED, "check the volume of its data directory"),
-];
+/// Returns advice for an error that will not resolve by itself.
+pub(super) fn advice(cause: TransportCause) -> Option<&'static str> {
+    Some(match cause {
+        TransportCause::WrongSecret => {
+            "the two nodes have different secrets. Give both the same leveret.cluster.secret (or RABBITMQ_ERLANG_COOKIE), or let each accept \
+         the other's with leveret.cluster.accepted_secret, and restart the one that was wrong"
+        }
+        TransportCause::OtherKindOfTls => {
+            "only one of the two nodes has the keys leveret.cluster.tls.*. While some nodes lack them, the others need \
+         leveret.cluster.tls.mode = accept"
+        }
+        TransportCause::WithoutTls => {
+            "it runs a release before 0.6.0, or is another program. A new node of this release can join only through an upgraded member"
+        }
+        TransportCause::Certificate => {
+            "one of the two nodes refuses the other's certificate. Check the files of leveret.cluster.tls.* on both; the log has the cause"
+        }
+        TransportCause::OtherCluster => {
+            "one of the two nodes uses another cluster's data directory; restart it with its own. If it has lost that, it joins again by \
+         itself, or its log says why it cannot"
+        }
+        TransportCause::UnknownHost => {
+            "its host name does not resolve here. That is normal while its pod or container is down"
+        }
+        TransportCause::DiskStalled => "check the volume of its data directory",
+        _ => return None,
+    })
+}
 
 const CUT_LINK: &str = "the network between the two nodes is at fault";
-
-/// Returns advice for an error that will not resolve by itself.
-pub(super) fn advice(reason: &str) -> Option<&'static str> {
-    let known = ADVICE.iter().find(|(part, _)| reason.contains(part));
-    known.map(|(_, advice)| *advice)
-}
 
 /// The result of one probe of a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -475,7 +464,7 @@ mod test {
             ],
             [None, Some(StatusChange::Missing)]
         );
-        let secret = ProbeResult::Unreachable(advice("the shared secret is not this cluster's"));
+        let secret = ProbeResult::Unreachable(advice(TransportCause::WrongSecret));
         assert_ne!(secret, UNREACHABLE);
         let probes = [secret.clone(), secret].map(|last_result| node.record_probe(last_result));
         assert_eq!(probes, [None, Some(StatusChange::Missing)]);

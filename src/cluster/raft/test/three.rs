@@ -39,7 +39,7 @@ impl TestNetwork {
     pub(super) fn peer(&self, to: &Peer) -> Result<Group, TransportError> {
         self.contacted.lock().insert((to.node, to.address.clone()));
         let known = self.groups.lock().get(&to.node).cloned();
-        known.ok_or_else(|| TransportError(format!("node {} is away", to.node)))
+        known.ok_or_else(|| TransportError::other(format!("node {} is away", to.node)))
     }
 
     pub(super) fn connect(&self, node: NodeId, group: &Group) {

@@ -14,6 +14,8 @@ use super::hub::HostedSet;
 use crate::set_handle::ReadError;
 use leveret_base::coding::Reader;
 use leveret_base::{Limit, Position, PositionRun};
+use leveret_log::LogError;
+use leveret_raft::{TransportCause, TransportError};
 
 /// The most runs in one request.
 const RUNS_MAX: Limit<usize> = Limit::new(1024, 1);
@@ -74,6 +76,21 @@ fn get_run(reader: &mut Reader<'_>) -> Option<PositionRun> {
     })
 }
 
+fn unreadable(error: ReadError) -> Status {
+    let cause = match error {
+        ReadError::Gone => TransportCause::MessageGone,
+        ReadError::Log(LogError::Gone { .. } | LogError::Missing { .. }) => {
+            TransportCause::EntryMissing
+        }
+        ReadError::Discarded => TransportCause::MessageDiscarded,
+        ReadError::Tiered => TransportCause::MessageTiered,
+        ReadError::Behind => TransportCause::ReplicaBehind,
+        _ => TransportCause::MessageUnreadable,
+    };
+    let error = TransportError::new(cause, format!("cannot read the entry: {error}"));
+    super::status::status_of(tonic::Code::DataLoss, error)
+}
+
 /// Returns the messages of the response. `incarnation` is that of this node.
 pub(super) async fn serve(
     hosted: &HostedSet,
@@ -88,8 +105,7 @@ pub(super) async fn serve(
         true => handle.load_from_this_node(&request.runs).await,
         false => Err(ReadError::Gone),
     };
-    let mut messages =
-        payloads.map_err(|error| Status::data_loss(format!("{}{error}", super::UNREADABLE)))?;
+    let mut messages = payloads.map_err(unreadable)?;
     if messages.len() > 1 {
         let further = RunBodies::join(messages.drain(1..));
         messages.push(further);

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::RwLock;
 
 use leveret_base::{HashMap, NodeId};
-use leveret_raft::TransportError;
+use leveret_raft::{TransportCause, TransportError};
 
 /// The facts that decide whether this process may call broker sets as its member.
 #[derive(Debug, Default)]
@@ -37,7 +37,10 @@ pub(super) struct Standing {
 impl Standing {
     pub fn check_not_stalled(&self) -> Result<(), TransportError> {
         match self.is_stalled.load(Ordering::Acquire) {
-            true => Err(TransportError("the node's disk has stalled".to_owned())),
+            true => Err(TransportError::new(
+                TransportCause::DiskStalled,
+                "the node's disk has stalled",
+            )),
             false => Ok(()),
         }
     }
@@ -45,8 +48,8 @@ impl Standing {
     pub fn check_may_call(&self) -> Result<(), TransportError> {
         match self.is_reached.load(Ordering::Acquire) {
             true => self.check_not_stalled(),
-            false => Err(TransportError(
-                "no member has reached this node at its recorded address".to_owned(),
+            false => Err(TransportError::other(
+                "no member has reached this node at its recorded address",
             )),
         }
     }
@@ -79,19 +82,19 @@ impl Fences {
 }
 
 pub(super) fn excluded_error(node: NodeId) -> TransportError {
-    TransportError(format!(
+    TransportError::other(format!(
         "node {node} was removed by `leveret cluster recover`"
     ))
 }
 
-/// Fails if a later incarnation of `node` has been recorded. Releases before 0.4.0 name no incarnation.
+/// Fails if a later incarnation of `node` has been recorded.
 pub(super) fn check_incarnation(
     node: NodeId,
     running: Option<u64>,
     recorded: u64,
 ) -> Result<(), TransportError> {
     match running {
-        Some(running) if running < recorded => Err(TransportError(format!(
+        Some(running) if running < recorded => Err(TransportError::other(format!(
             "node {node} has started as incarnation {recorded}, so incarnation {running} is outdated"
         ))),
         _ => Ok(()),
@@ -103,7 +106,7 @@ mod test {
     use std::sync::Arc;
 
     use super::*;
-    use crate::peer::{NODE_STARTING, OwnIdentity, PeerHub, PeerLinks, serve};
+    use crate::peer::{OwnIdentity, PeerHub, PeerLinks, serve};
     use leveret_runtime::Supervisor;
 
     const FIRST: NodeId = NodeId(1);
@@ -130,7 +133,7 @@ mod test {
 
     async fn refusal(from: &PeerLinks, to: NodeId) -> String {
         let result = from.report_suspected_node(to).await;
-        result.err().map(|error| error.0).unwrap_or_default()
+        result.err().map(|error| error.text).unwrap_or_default()
     }
 
     #[tokio::test]
@@ -163,7 +166,7 @@ mod test {
         moved.set_address(SECOND, &peer_address);
         peer.apply_record(FIRST, &recorded, 1);
         let error = peer.control(FIRST, "hello".into()).await.unwrap_err();
-        assert!(error.0.contains("this is node 3"), "{error}");
+        assert!(error.text.contains("this is node 3"), "{error}");
         moved.ask_for_call(SECOND, &new_address).await.unwrap_err();
         peer.set_absent(FIRST, true);
         moved.ask_for_call(SECOND, &new_address).await.unwrap();
@@ -187,8 +190,8 @@ mod test {
                 assert_eq!(error.contains("stalled"), is_stalled);
             }
             assert_eq!(
-                peer.control(FIRST, "hello".into()).await.unwrap_err().0,
-                NODE_STARTING
+                peer.control(FIRST, "hello".into()).await.unwrap_err().cause,
+                TransportCause::NodeStarting
             );
         }
     }
@@ -218,14 +221,14 @@ mod test {
     async fn a_control_request_reaches_the_successor_of_an_excluded_node_but_not_that_node() {
         let (survivor, _) = process(FIRST, 1).await;
         survivor.exclude_nodes([SECOND]);
-        for (node, expected) in [(SECOND, "was removed"), (NodeId(3), NODE_STARTING)] {
+        for (node, expected) in [(SECOND, "was removed"), (NodeId(3), "the node starts")] {
             let (_, address) = process(node, 1).await;
             survivor.set_address(SECOND, &address);
             let error = survivor
                 .control(&address, "hello".into())
                 .await
                 .unwrap_err();
-            assert!(error.0.contains(expected), "{error}");
+            assert!(error.text.contains(expected), "{error}");
         }
     }
 
@@ -236,7 +239,7 @@ mod test {
         survivor.exclude_nodes([SECOND]);
         lost.apply_record(FIRST, &address, 9);
         let error = lost.ask_for_call(FIRST, "").await.unwrap_err();
-        assert!(error.0.contains("was removed"), "{error}");
+        assert!(error.text.contains("was removed"), "{error}");
         assert!(!survivor.is_reached() && survivor.incarnations() == (1, 0));
     }
 }

@@ -31,11 +31,11 @@ use super::executor::InlineExecutor;
 use super::fencing::{Fences, Standing};
 use super::frame::{self, Messages};
 use super::relay::{self, RelayRoute};
+use super::status::{connection_error, error_of};
 use super::tls_io::PeerConnector;
 use super::{AUTH, CLUSTER, INCARNATION, NODE, NOT_TO, PeerSecurity, SET, TO, TO_INCARNATION};
 use crate::vault::Vault;
 use leveret_base::{HashMap, NodeId, PipeId, SetId};
-use leveret_net::tls::{describe_error, mismatch_of_nodes};
 use leveret_raft::{BoxStream, NodeHeartbeats, Peer, PeerFrame, TransitProgress, TransportError};
 
 /// The flow-control window of a stream. Several batches of the largest size fit.
@@ -45,8 +45,6 @@ pub(super) const CONNECTION_WINDOW: u32 = 1 << 30;
 /// The maximum size of an HTTP/2 frame. Each frame costs a write, a read and a task switch, so most batches should fit in one. But only a
 /// whole frame counts as progress, and a ping can wait behind two, so this size requires about 2 Mbit/s for each connection.
 pub(super) const HTTP_FRAME_BYTES: u32 = 256 << 10;
-/// The error text of a call to a host that runs, but on which no process listens.
-pub const CONNECTION_REFUSED: &str = "connection refused";
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -133,37 +131,6 @@ struct Inner {
     policies_epoch: AtomicU64,
 }
 
-fn transport_error(error: impl std::fmt::Display) -> TransportError {
-    TransportError(error.to_string())
-}
-
-/// Converts a gRPC status to an error with only the peer's message, if there is one.
-fn status_error(status: &tonic::Status) -> TransportError {
-    match status.message() {
-        "" => transport_error(status),
-        message => transport_error(message),
-    }
-}
-
-/// Converts an error including its causes, because the outermost one has no detail.
-fn error_with_causes(error: &(dyn std::error::Error + 'static)) -> TransportError {
-    let causes = std::iter::successors(Some(error), |error| error.source());
-    let describe =
-        |cause| mismatch_of_nodes(cause).map_or_else(|| describe_error(cause), str::to_owned);
-    let mut causes: Vec<String> = causes.map(describe).collect();
-    causes.dedup();
-    TransportError(causes.join(": "))
-}
-
-fn is_refusal(error: &(dyn std::error::Error + 'static)) -> bool {
-    let mut causes = std::iter::successors(Some(error), |error| error.source());
-    causes.any(|cause| {
-        cause
-            .downcast_ref::<std::io::Error>()
-            .is_some_and(|io| io.kind() == std::io::ErrorKind::ConnectionRefused)
-    })
-}
-
 fn single_message(frame: PeerFrame) -> Body {
     frame::body(futures_util::stream::once(async {
         Ok::<_, tonic::Status>(frame)
@@ -171,10 +138,10 @@ fn single_message(frame: PeerFrame) -> Body {
 }
 
 async fn first_message(response: &mut Messages) -> Result<Bytes, TransportError> {
-    let message = response.next().await.map_err(transport_error)?;
+    let message = response.next().await.map_err(|status| error_of(&status))?;
     message
         .map(Bytes::from)
-        .ok_or_else(|| transport_error("the peer sent no response"))
+        .ok_or_else(|| TransportError::other("the peer sent no response"))
 }
 
 impl PeerLinks {
@@ -290,7 +257,7 @@ impl PeerLinks {
         mut request: http::Request<Body>,
     ) -> Result<http::Response<Body>, TransportError> {
         let (node, kind) = relay::unwrap(&mut request)
-            .ok_or_else(|| transport_error("invalid request for a relay"))?;
+            .ok_or_else(|| TransportError::other("invalid request for a relay"))?;
         self.send(
             (Some(node), &self.node_target(node)?.address),
             kind,
@@ -302,7 +269,7 @@ impl PeerLinks {
     fn node_target(&self, node: NodeId) -> Result<CallTarget, TransportError> {
         let address = self.address(node);
         let address =
-            address.ok_or_else(|| transport_error(format!("node {node} has no address")))?;
+            address.ok_or_else(|| TransportError::other(format!("node {node} has no address")))?;
         Ok(CallTarget {
             node: Some(node),
             relay: self.relay_to(&address),
@@ -339,7 +306,7 @@ impl PeerLinks {
         }
         // The scheme is `http` under TLS too, because the connector performs the handshake and not tonic.
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(transport_error)?
+            .map_err(TransportError::other)?
             .executor(InlineExecutor)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
@@ -415,7 +382,7 @@ impl PeerLinks {
             (None, &route.relay_address)
         });
         let (head, body) = self.send(next_hop, kind, request).await?.into_parts();
-        frame::check_grpc_status(&head.headers).map_err(|status| status_error(&status))?;
+        frame::check_grpc_status(&head.headers).map_err(|status| error_of(&status))?;
         Ok(Messages::new(match to.relay.clone() {
             Some(route) => route.guard(body),
             None => body,
@@ -432,11 +399,7 @@ impl PeerLinks {
         let mut channel = self.channel(node, address, (kind, rank))?;
         let failed = |error: tonic::transport::Error| {
             self.0.failed.lock().insert(address.to_owned());
-            if is_refusal(&error) {
-                transport_error(CONNECTION_REFUSED)
-            } else {
-                error_with_causes(&error)
-            }
+            connection_error(&error)
         };
         let ready = std::future::poll_fn(|cx| channel.poll_ready(cx));
         ready.await.map_err(failed)?;
@@ -509,7 +472,7 @@ impl PeerLinks {
             .recording(progress);
         let mut payloads = vec![first_message(&mut response).await?];
         // Reading to the end spares both nodes a reset of the stream.
-        while let Some(further) = response.next().await.map_err(transport_error)? {
+        while let Some(further) = response.next().await.map_err(|status| error_of(&status))? {
             payloads.extend(RunBodies(further.into()));
         }
         Ok(payloads)
@@ -551,8 +514,8 @@ impl PeerLinks {
             Ok(mut reports) => loop {
                 match reports.next().await {
                     Ok(Some(_)) => progress.record(),
-                    Ok(None) => break transport_error("the leader closed the pipe"),
-                    Err(error) => break transport_error(error),
+                    Ok(None) => break TransportError::other("the leader closed the pipe"),
+                    Err(error) => break error_of(&error),
                 }
             },
             Err(error) => error,

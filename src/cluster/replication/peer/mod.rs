@@ -24,12 +24,14 @@ mod forwarded;
 mod frame;
 mod hub;
 mod identity;
+mod legacy;
 mod links;
 #[cfg(test)]
 mod rejection_test;
 mod relay;
 mod security;
 mod service;
+mod status;
 mod stoppable_io;
 mod tcp;
 mod tls_io;
@@ -46,13 +48,15 @@ pub use forwarded::{ForwardedBatches, PolicyWait};
 pub use frame::{Messages, messages_sent};
 pub use hub::{HostedSet, PeerHub};
 pub use identity::{BucketAccess, Membership, NodeCondition, NodeIdentity, StartupStage};
-pub use links::{Addressee, CONNECTION_REFUSED, OwnIdentity, PeerLinks};
+pub use links::{Addressee, OwnIdentity, PeerLinks};
 pub use relay::RelayRoute;
 pub use security::{PeerSecurity, PeerTls};
-pub use service::NODE_STARTING;
 pub use service::{serve, serve_incoming};
+pub use status::error_of;
 
 use http::HeaderName;
+
+use leveret_raft::TransportCause;
 
 const REQUEST: &str = "/leveret.Peer/Request";
 const APPENDS: &str = "/leveret.Peer/Appends";
@@ -67,19 +71,13 @@ const RELAY: &str = "/leveret.Peer/Relay";
 const NODE_SUSPECTED: &str = "/leveret.Peer/NodeSuspected";
 const CALL_BACK: &str = "/leveret.Peer/CallBack";
 
-/// The start of the error text with which a node reports that it cannot read an entry.
-pub(crate) const UNREADABLE: &str = "cannot read the entry: ";
-
-/// The beginnings of the error texts with which a node rejects a request that is meant for another.
-const OTHER_NODE: &str = "this is node";
-const OTHER_CLUSTER: &str = "this node belongs to cluster";
-
 /// Returns whether another node than the expected one may have rejected a request.
 fn is_from_wrong_node(status: &tonic::Status) -> bool {
     status.code() == tonic::Code::Unauthenticated
-        || [OTHER_NODE, OTHER_CLUSTER]
-            .iter()
-            .any(|text| status.message().starts_with(text))
+        || matches!(
+            error_of(status).cause,
+            TransportCause::OtherNode | TransportCause::OtherCluster
+        )
 }
 
 const CLUSTER: HeaderName = HeaderName::from_static("x-leveret-cluster");

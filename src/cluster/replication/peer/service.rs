@@ -30,9 +30,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::transport::server::{Connected, TcpConnectInfo, TcpIncoming};
+use tonic::{Code, Status};
 
 use super::events::WatchRequest;
 use super::executor::InlineExecutor;
@@ -41,6 +41,7 @@ use super::forwarded::PipeMessage;
 use super::frame::{self, Messages};
 use super::hub::{HostedSet, PeerHub};
 use super::links::{CONNECTION_WINDOW, HTTP_FRAME_BYTES, OwnIdentity, STREAM_WINDOW};
+use super::status::status_of;
 use super::stoppable_io::StoppableIo;
 use super::tls_io::{self, AcceptedIo};
 use super::unauthenticated::Unauthenticated;
@@ -51,8 +52,10 @@ use crate::local_set::LocalSet;
 use crate::set_handle::SetHandle;
 use leveret_base::coding::Stored;
 use leveret_base::{NodeId, SetId};
-use leveret_net::tls::{CertificateRefused, WRONG_SECRET, mismatch_of_nodes};
-use leveret_raft::{BoxStream, Group, NodeHeartbeats, PeerFrame, TransitProgress, TransportError};
+use leveret_net::tls::{CertificateRefused, TlsMismatch, mismatch_of_nodes};
+use leveret_raft::{
+    BoxStream, Group, NodeHeartbeats, PeerFrame, TransitProgress, TransportCause, TransportError,
+};
 use leveret_runtime::Supervisor;
 
 const PING_INTERVAL: Duration = Duration::from_secs(5);
@@ -60,8 +63,6 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit on calls that peers cancelled before this node accepted them. It is high, because many accumulate while the node is stalled,
 /// and that is not an attack.
 const PENDING_RESET_STREAMS_MAX: usize = 10_000;
-/// The error text of a node that is still starting and does not handle control requests yet.
-pub const NODE_STARTING: &str = "the node starts";
 /// The error text with which a node rejects a request without TLS.
 const TLS_REQUIRED: &str = "the peer requires TLS between nodes";
 /// The minimum time between two log lines about peers that are rejected for the same reason.
@@ -171,7 +172,7 @@ where
     InlineExecutor.execute(async move {
         match tls_io::accept(io, &service.security.tls).await {
             Ok(io) => serve_connection(service, from, io).await,
-            Err(error) if mismatch_of_nodes(&error) == Some(WRONG_SECRET) => {
+            Err(error) if mismatch_of_nodes(&error) == Some(TlsMismatch::WrongSecret) => {
                 service.log_wrong_secret(from)
             }
             Err(error)
@@ -303,7 +304,10 @@ impl PeerService {
     fn admit(&self, headers: &HeaderMap, from: &RemoteAddress) -> Result<(), Status> {
         if !self.security.is_valid_token(headers.get(AUTH)) {
             self.log_wrong_secret(*from);
-            return Err(Status::unauthenticated(WRONG_SECRET));
+            return Err(status_of(
+                Code::Unauthenticated,
+                TransportError::new(TransportCause::WrongSecret, TlsMismatch::WrongSecret),
+            ));
         }
         if let Some(address) = from.0 {
             self.unauthenticated.authenticated(address);
@@ -316,8 +320,11 @@ impl PeerService {
                 let (theirs, own) = (format_args!("{theirs:016x}"), format_args!("{own:016x}"));
                 tracing::warn!(node, %theirs, %own, %from, "a node of another cluster was refused");
             }
-            let text = format!("{} {own:016x}, not {theirs:016x}", super::OTHER_CLUSTER);
-            return Err(Status::failed_precondition(text));
+            let text = format!("this node belongs to cluster {own:016x}, not {theirs:016x}");
+            return Err(status_of(
+                Code::FailedPrecondition,
+                TransportError::new(TransportCause::OtherCluster, text),
+            ));
         }
         Ok(())
     }
@@ -336,7 +343,7 @@ impl PeerService {
         links
             .relay(request)
             .await
-            .map_err(|error| Status::unavailable(error.0))
+            .map_err(|error| status_of(Code::Unavailable, TransportError::other(error)))
     }
 
     fn hosted(&self, headers: &HeaderMap) -> Result<HostedSet, Status> {
@@ -346,14 +353,17 @@ impl PeerService {
         hosted.ok_or_else(|| Status::unavailable(format!("no replica of set {set} here")))
     }
 
-    /// Fails if a request names another member. Nodes of release 6b25ac8 do not name the recipient.
+    /// Fails if a request names another member.
     fn check_addressee(&self, headers: &HeaderMap) -> Result<(), Status> {
         let own = self.own.pipe().node;
         match numeric_header(headers, &TO).filter(|to| *to != own.0) {
-            Some(to) => Err(Status::failed_precondition(format!(
-                "{} {own}, and no longer node {to}",
-                super::OTHER_NODE
-            ))),
+            Some(to) => Err(status_of(
+                Code::FailedPrecondition,
+                TransportError::new(
+                    TransportCause::OtherNode,
+                    format!("this is node {own}, and no longer node {to}"),
+                ),
+            )),
             None => Ok(()),
         }
     }
@@ -361,7 +371,7 @@ impl PeerService {
     /// Checks that a request comes from a member of a cluster, and is meant for this process. Returns the sender.
     fn check_recipient(&self, headers: &HeaderMap) -> Result<NodeId, Status> {
         let number = |name| numeric_header(headers, &name);
-        let refused = |error: TransportError| Status::failed_precondition(error.0);
+        let refused = |error: TransportError| status_of(Code::FailedPrecondition, error);
         if number(CLUSTER).unwrap_or(0) == 0 {
             return Err(Status::failed_precondition("not a member of a cluster"));
         }
@@ -451,9 +461,9 @@ impl PeerService {
                 let hosted = self.hosted(&head.headers)?;
                 let responses =
                     group(&hosted)?.handle_backup(Box::pin(until_first_error(messages)));
-                Ok(Box::pin(
-                    responses.map(|response| response.map_err(Status::data_loss)),
-                ))
+                Ok(Box::pin(responses.map(|response| {
+                    response.map_err(|error| status_of(Code::DataLoss, error))
+                })))
             }
             super::CONTROL => {
                 self.check_addressee(&head.headers)?;
@@ -465,12 +475,17 @@ impl PeerService {
                     .iter()
                     .any(|node| *node == own_header)
                 {
-                    return Err(Status::failed_precondition(excluded_error(own).0));
+                    return Err(Status::failed_precondition(excluded_error(own).text));
                 }
                 let frame = require_message(messages.next().await?)?;
                 let response = self.hub.handle_control(frame.clone());
                 let encoded_response = response
-                    .ok_or_else(|| Status::unavailable(NODE_STARTING))?
+                    .ok_or_else(|| {
+                        status_of(
+                            Code::Unavailable,
+                            TransportError::new(TransportCause::NodeStarting, "the node starts"),
+                        )
+                    })?
                     .await;
                 control::audit(&frame, &encoded_response, &from);
                 Ok(single_response(encoded_response))
@@ -480,7 +495,7 @@ impl PeerService {
                 let request = require_message(messages.next().await?)?;
                 let response = NodeHeartbeats::handle(&request, |set| self.hub.group(set));
                 Ok(single_response(
-                    response.map_err(|error| Status::invalid_argument(error.0))?,
+                    response.map_err(|error| Status::invalid_argument(error.text))?,
                 ))
             }
             super::NODE_SUSPECTED => {
@@ -494,7 +509,9 @@ impl PeerService {
                 let address = require_message(messages.next().await?)?;
                 if let Some(links) = self.hub.links.get().filter(|_| !address.is_empty()) {
                     let called = links.call_back(sender, String::from_utf8_lossy(&address).into());
-                    called.await.map_err(|error| Status::unavailable(error.0))?;
+                    called.await.map_err(|error| {
+                        status_of(Code::Unavailable, TransportError::other(error))
+                    })?;
                 }
                 Ok(single_response(Bytes::new()))
             }

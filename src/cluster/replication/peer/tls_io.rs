@@ -16,10 +16,7 @@ use tower_service::Service;
 use super::PeerSecurity;
 use super::links::HTTP_FRAME_BYTES;
 use super::tcp;
-use leveret_net::tls::{
-    self, ClientStream, InterNodeTls, OTHER_KIND_OF_TLS, PEER_WITHOUT_TLS, ServerStream,
-    WRONG_SECRET,
-};
+use leveret_net::tls::{self, ClientStream, InterNodeTls, ServerStream, TlsMismatch};
 
 /// As long as a ping takes to find a dead connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -53,7 +50,7 @@ impl Service<Uri> for PeerConnector {
 
 /// Tries each kind of connection that this node allows, for as long as the peer says that it lacks that kind.
 async fn connect(security: &PeerSecurity, to: Uri) -> Result<OpenedIo, ConnectError> {
-    let mut failure = WRONG_SECRET;
+    let mut failure = TlsMismatch::WrongSecret;
     for config in security.tls.clients() {
         let stream = BufReader::with_capacity(READ_BYTES, tcp::connect(to.clone()).await?);
         let handshake = tls::connect(config, to.host().unwrap_or_default(), stream);
@@ -63,11 +60,10 @@ async fn connect(security: &PeerSecurity, to: Uri) -> Result<OpenedIo, ConnectEr
                 stream.get_mut().1.set_buffer_limit(WRITE_BYTES);
                 return Ok(Either::Right(Box::new(stream)));
             }
-            Err(error) if error.to_string() == PEER_WITHOUT_TLS => PEER_WITHOUT_TLS,
-            Err(error) if tls::mismatch_of_nodes(&error) == Some(OTHER_KIND_OF_TLS) => {
-                OTHER_KIND_OF_TLS
-            }
-            Err(error) => return Err(error.into()),
+            Err(error) => match tls::mismatch_of_nodes(&error) {
+                Some(lack @ (TlsMismatch::WithoutTls | TlsMismatch::OtherKind)) => lack,
+                _ => return Err(error.into()),
+            },
         };
     }
     match security.allows_plaintext() {

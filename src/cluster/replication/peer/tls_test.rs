@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 
 use super::{PeerHub, PeerLinks, PeerSecurity, serve};
 use leveret_base::ClusterLevel;
-use leveret_net::tls::{InterNodeTls, PEER_WITHOUT_TLS, WRONG_SECRET};
+use leveret_net::tls::{InterNodeTls, TlsMismatch};
 use leveret_runtime::Supervisor;
 
 pub(super) fn security(own: &str, accepted: &str) -> PeerSecurity {
@@ -34,7 +34,7 @@ async fn call(client: &PeerSecurity, server: &PeerSecurity) -> Result<(), String
     ));
     let links = PeerLinks::new(Arc::default(), client.clone());
     let response = links.control(&address, Bytes::from_static(b"hello")).await;
-    response.map(drop).map_err(|error| error.0)
+    response.map(drop).map_err(|error| error.text)
 }
 
 #[tokio::test]
@@ -55,7 +55,7 @@ async fn only_nodes_in_neighbouring_steps_of_a_change_of_the_secret_connect() {
         call(&steps[0], &steps[3])
             .await
             .unwrap_err()
-            .contains(WRONG_SECRET)
+            .contains(&TlsMismatch::WrongSecret.to_string())
     );
 }
 
@@ -72,7 +72,10 @@ async fn a_listener_without_tls_gets_only_a_handshake() {
     });
     let links = PeerLinks::new(Arc::default(), security("secret", ""));
     let error = links.control(&address, Bytes::new()).await.unwrap_err();
-    assert!(error.0.contains(PEER_WITHOUT_TLS), "{error}");
+    assert!(
+        error.cause == leveret_raft::TransportCause::WithoutTls,
+        "{error}"
+    );
     assert_eq!(stranger.await.unwrap().0, 22);
 }
 

@@ -25,10 +25,6 @@ use leveret_runtime::Supervisor;
 pub use portion::Portion;
 pub use read::{ObjectReader, on_blocking_thread, verified};
 
-/// Begins the error of a backup that has waited for the bucket in vain. Starting it again would not help.
-pub const BACKUP_LACKS_BUCKET: &str = "the tiered messages cannot be read";
-
-const NODE_STOPS: &str = "the node is shutting down";
 /// The memory that a run takes apart from its payload.
 const RUN_WEIGHT: usize = 128;
 
@@ -38,6 +34,9 @@ pub enum TierError {
     /// An object is missing, or does not match its checksums.
     #[error("object {0} is missing or corrupt")]
     Corrupt(ObjectId),
+    /// The node is stopping.
+    #[error("the node is shutting down")]
+    Stopping,
     /// Any other failure.
     #[error("{0}")]
     Failed(String),
@@ -158,7 +157,7 @@ impl NodeTier {
                     Err(BucketError::Missing) => Err(corrupt()),
                     read => Ok(read?),
                 },
-                () = self.supervisor.stopping() => Err(TierError::failed(NODE_STOPS)),
+                () = self.supervisor.stopping() => Err(TierError::Stopping),
             }
         };
         let bytes = match leveret_base::is_simulated() {
@@ -222,9 +221,12 @@ impl SetTier {
         };
         let objects = Vec::from_iter(state.in_bucket()).into_iter();
         // The next leader can continue for a node that stops.
-        let failed = |error: TierError| match error == TierError::failed(NODE_STOPS) {
-            true => MachineError::new(error.to_string()),
-            false => MachineError::new(format!("{BACKUP_LACKS_BUCKET}: {error}")),
+        let failed = |error: TierError| match error {
+            TierError::Stopping => MachineError::new(error.to_string()),
+            _ => MachineError {
+                reason: format!("the tiered messages cannot be read: {error}"),
+                lacks_bucket: true,
+            },
         };
         Box::new(objects.map(move |object| entry(object).map_err(failed)))
     }

@@ -13,10 +13,19 @@ use super::{ServerStream, TlsError, TlsOptions, Watched, checked, client, files,
 
 /// The ALPN name of HTTP/2, by which a client asks for certificates.
 const HTTP2: &[u8] = b"h2";
-/// The error text of a handshake between nodes with different secrets.
-pub const WRONG_SECRET: &str = "the shared secret is not this cluster's";
-/// The error text of a handshake between a node with certificates and one without.
-pub const OTHER_KIND_OF_TLS: &str = "the peer uses another kind of TLS between nodes";
+/// The reason why two nodes cannot complete a handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TlsMismatch {
+    /// Their secrets differ.
+    #[error("the shared secret is not this cluster's")]
+    WrongSecret,
+    /// One has certificates, and the other only the secret.
+    #[error("the peer uses another kind of TLS between nodes")]
+    OtherKind,
+    /// The peer speaks another protocol.
+    #[error("the peer does not use TLS")]
+    WithoutTls,
+}
 
 /// The kinds of TLS that a node uses with other nodes.
 #[derive(Clone, Debug, Default)]
@@ -82,19 +91,27 @@ impl InterNodeTls {
             .clone()
             .filter(|_| wants_secret)
             .or_else(|| self.pairs().next());
-        let config = Arc::clone(&pair.ok_or_else(|| io::Error::other(WRONG_SECRET))?.server);
+        let config = Arc::clone(
+            &pair
+                .ok_or_else(|| io::Error::other(TlsMismatch::WrongSecret))?
+                .server,
+        );
         checked(start.into_stream(config)).await
     }
 }
 
-/// Returns [`WRONG_SECRET`] or [`OTHER_KIND_OF_TLS`] if one of them is the cause of an error between nodes.
+/// Returns the mismatch that an error between nodes reports, if any.
 #[must_use]
-pub fn mismatch_of_nodes(error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
+pub fn mismatch_of_nodes(error: &(dyn std::error::Error + 'static)) -> Option<TlsMismatch> {
+    let inner = || error.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref();
+    if let Some(mismatch) = error.downcast_ref().or_else(inner) {
+        return Some(*mismatch);
+    }
     // The texts are compared, because the HTTP/2 library keeps only the text of an I/O error.
     let text = error.to_string();
     let is_alert = |alert| text == Error::AlertReceived(alert).to_string();
-    if text == WRONG_SECRET || is_alert(AlertDescription::AccessDenied) {
-        return Some(WRONG_SECRET);
+    if is_alert(AlertDescription::AccessDenied) {
+        return Some(TlsMismatch::WrongSecret);
     }
     let refusals = [
         AlertDescription::NoApplicationProtocol,
@@ -103,7 +120,7 @@ pub fn mismatch_of_nodes(error: &(dyn std::error::Error + 'static)) -> Option<&'
     refusals
         .into_iter()
         .any(is_alert)
-        .then_some(OTHER_KIND_OF_TLS)
+        .then_some(TlsMismatch::OtherKind)
 }
 
 /// The configurations of one kind, for connections from and to other nodes.

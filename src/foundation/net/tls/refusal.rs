@@ -7,12 +7,10 @@ use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 
 use super::name::{CertificateInfo, format_timestamp};
 use super::secret::UNKNOWN_KEY;
-use super::{WRONG_SECRET, files, verify};
+use super::{TlsMismatch, files, verify};
 
 /// The maximum number of characters of a subject or issuer in a message. An unauthenticated peer chooses these names.
 const NAME_CHARS_MAX: usize = 200;
-/// The error text of a handshake with a peer that speaks another protocol.
-pub const PEER_WITHOUT_TLS: &str = "the peer does not use TLS";
 const UNSUPPORTED_ALGORITHM: &str =
     "it or a CA in its chain uses an unsupported type of key or signature, such as SHA-1";
 
@@ -68,6 +66,14 @@ pub fn describe_error(error: &(dyn std::error::Error + 'static)) -> String {
     readable.map_or_else(|| error.to_string(), |readable| readable.to_string())
 }
 
+/// Returns whether an error says that this node or its peer has refused the other's certificate.
+#[must_use]
+pub fn is_about_certificate(error: &(dyn std::error::Error + 'static)) -> bool {
+    error.downcast_ref().is_some_and(|error| {
+        CertificateRefused::find(error).is_some() || alert_text(error).is_some()
+    })
+}
+
 fn readable_error(error: &io::Error, presented: Option<&CertificateDer<'_>>) -> Option<io::Error> {
     if let Some(text) = alert_text(error) {
         return Some(io::Error::new(error.kind(), text));
@@ -75,11 +81,11 @@ fn readable_error(error: &io::Error, presented: Option<&CertificateDer<'_>>) -> 
     let refused = match error.get_ref()?.downcast_ref()? {
         // Only the verifier of raw keys records no certificate.
         Error::InvalidCertificate(cause) if *cause == UNKNOWN_KEY && presented.is_none() => {
-            return Some(io::Error::new(error.kind(), WRONG_SECRET));
+            return Some(io::Error::new(error.kind(), TlsMismatch::WrongSecret));
         }
         Error::InvalidCertificate(cause) => CertificateRefused::new(cause, presented),
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
-            return Some(io::Error::new(error.kind(), PEER_WITHOUT_TLS));
+            return Some(io::Error::new(error.kind(), TlsMismatch::WithoutTls));
         }
         Error::NoCertificatesPresented => CertificateRefused {
             certificate: "the peer".to_owned(),

@@ -390,12 +390,18 @@ fn enable_feature_flag(call: &Invocation) -> Result<CommandOutput, CommandFailur
     if reply.is_success() {
         return Ok(CommandOutput::Nothing);
     }
-    Err(match reply.reason() {
-        reason if reason == "unsupported" => CommandFailure::error(
+    let flags = call.get(&api_path(&["feature-flags"]))?;
+    let mut names = flags
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(|flag| &flag["name"]);
+    Err(match name == "all" || names.any(|known| known == name) {
+        false => CommandFailure::error(
             exit::USAGE,
             format!("Feature flag '{name}' is not supported"),
         ),
-        reason => CommandFailure::error(exit::UNAVAILABLE, reason),
+        true => CommandFailure::error(exit::UNAVAILABLE, reply.reason()),
     })
 }
 

@@ -3,11 +3,10 @@
 use std::ops::RangeInclusive;
 
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_base::{BrokerError, ChannelId, Clock, ConsumerId, WallClock};
+use leveret_base::{BrokerError, ChannelId, Clock, ConsumerId, ErrorCause, WallClock};
 use leveret_client::{
     ChannelAnswer, ChannelState, CreditReport, FailedOperation, Frontend, Lease, OutgoingMessage,
 };
-use leveret_core::CREDENTIAL_EXPIRED;
 
 use super::incoming::{LinkTarget, rejected};
 use super::outgoing::OutgoingLink;
@@ -344,9 +343,16 @@ impl Frontend for Amqp10Connection {
         }
     }
 
-    fn shut_down(&mut self, reason: &str) {
-        self.fail(&match reason {
-            CREDENTIAL_EXPIRED => error("unauthorized-access", reason),
+    fn shut_down(
+        &mut self,
+        BrokerError {
+            cause,
+            text: reason,
+            ..
+        }: &BrokerError,
+    ) {
+        self.fail(&match cause {
+            ErrorCause::CredentialExpired => error("unauthorized-access", reason),
             _ => error("internal-error", format!("Connection forced: {reason}")),
         });
     }

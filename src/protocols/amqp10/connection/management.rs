@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 
 use leveret_amqp10_codec::fields::PropertiesField;
-use leveret_base::{BrokerError, ErrorCode};
+use leveret_base::{BrokerError, ErrorCause, ErrorCode};
 use leveret_client::{BindingRequest, ChannelRequest, ExchangeDeclaration, QueueDeclaration};
 use leveret_transport::SessionRequest;
 
@@ -275,10 +275,14 @@ fn failure_status(cause: &BrokerError, operation: &ManagementOperation) -> u16 {
         (ErrorCode::NotFound, ManagementOperation::Bind) => 400,
         (ErrorCode::NotFound, _) => 404,
         (ErrorCode::AccessRefused, _) => 403,
-        (ErrorCode::PreconditionFailed, _) if cause.text.ends_with("is reached") => 403,
-        (ErrorCode::PreconditionFailed, _) if cause.text.starts_with("unknown exchange type") => {
-            400
+        _ if matches!(
+            cause.cause,
+            ErrorCause::QueueLimit | ErrorCause::ExchangeLimit
+        ) =>
+        {
+            403
         }
+        _ if cause.cause == ErrorCause::UnknownExchangeType => 400,
         (
             ErrorCode::PreconditionFailed,
             ManagementOperation::PutQueue | ManagementOperation::PutExchange,

@@ -7,10 +7,8 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use leveret_amqp10_codec::fields::{DeclareField, DischargeField, TransactionField};
-use leveret_base::BrokerError;
-use leveret_client::{
-    COMMIT_OUTCOME_UNKNOWN, COMMIT_REFUSED, ChannelRequest, Lease, SettleOutcome, Settlement,
-};
+use leveret_base::{BrokerError, ErrorCause};
+use leveret_client::{ChannelRequest, Lease, SettleOutcome, Settlement};
 use leveret_core::Publication;
 use leveret_transport::SessionRequest;
 
@@ -59,9 +57,11 @@ fn unknown_id() -> Amqp10Error {
 
 /// Returns the error of a commit that the core has failed.
 pub(super) fn commit_error(cause: BrokerError) -> Amqp10Error {
-    match &*cause.text {
-        COMMIT_OUTCOME_UNKNOWN => error("internal-error", "the outcome of the commit is unknown"),
-        COMMIT_REFUSED => error("transaction:rollback", "a queue is full"),
+    match cause.cause {
+        ErrorCause::CommitOutcomeUnknown => {
+            error("internal-error", "the outcome of the commit is unknown")
+        }
+        ErrorCause::CommitRefused => error("transaction:rollback", "a queue is full"),
         _ => error("transaction:rollback", cause.text),
     }
 }

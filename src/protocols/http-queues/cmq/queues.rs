@@ -8,7 +8,7 @@ use super::error::{self, CmqError};
 use super::{ActionResult, CmqCall, empty_response, respond_with};
 use crate::visibility::may_see;
 use leveret_amqp::FieldTable;
-use leveret_base::{BrokerError, Clock, ErrorCode, Timestamp, WallClock};
+use leveret_base::{BrokerError, Clock, ErrorCause, Timestamp, WallClock};
 use leveret_queue::set::Rewind;
 use leveret_topology::QueueRecord;
 
@@ -30,8 +30,8 @@ fn id(queue: &QueueRecord) -> String {
 
 /// Converts an error from creating a queue.
 fn creation_error(error: BrokerError) -> CmqError {
-    match error.code {
-        ErrorCode::PreconditionFailed if error.text.contains("queue limit") => {
+    match error.cause {
+        ErrorCause::QueueLimit => {
             CmqError::new(error::QUEUES_MAX, "number of queues has reached the limit")
         }
         _ => error.into(),

@@ -2,16 +2,13 @@
 
 use std::ops::RangeInclusive;
 
-use leveret_base::{BrokerError, ChannelId, ConsumerId};
+use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCause};
 use leveret_client::{
     ChannelAnswer, ChannelState, FailedOperation, Frontend, Lease, OutgoingMessage,
 };
-use leveret_core::CREDENTIAL_EXPIRED;
 
 use super::subscribe::CONSUMER_TAG;
-use super::{
-    Awaited, COMMITS, MAIN, MqttSession, MqttStep, SessionConsumer, TAKEN_OVER, UNANSWERED_MAX,
-};
+use super::{Awaited, COMMITS, MAIN, MqttSession, MqttStep, SessionConsumer, UNANSWERED_MAX};
 use crate::codec::reason;
 use crate::subscription::SessionQueue;
 
@@ -95,17 +92,15 @@ impl Frontend for MqttSession {
         self.is_blocked = reason.is_some();
     }
 
-    fn shut_down(&mut self, text: &str) {
-        if text == TAKEN_OVER {
-            return self.begin_leaving();
-        }
-        let code = match text {
+    fn shut_down(&mut self, error: &BrokerError) {
+        let code = match error.cause {
+            ErrorCause::SessionTakenOver => return self.begin_leaving(),
             _ if !self.is_accepted => reason::SERVER_UNAVAILABLE,
 
-            CREDENTIAL_EXPIRED => reason::MAXIMUM_CONNECT_TIME,
+            ErrorCause::CredentialExpired => reason::MAXIMUM_CONNECT_TIME,
             _ => reason::ADMINISTRATIVE_ACTION,
         };
-        self.fail(code, text);
+        self.fail(code, &error.text);
     }
 
     fn backlog_limit(&self, consumer: ConsumerId) -> Option<u32> {

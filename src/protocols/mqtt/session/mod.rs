@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 
-use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, Limit, Millis};
+use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCause, ErrorCode, Limit, Millis};
 use leveret_client::{ChannelRequest, Settlement};
 use leveret_core::mqtt::MqttDisconnect;
 use leveret_transport::{
@@ -239,7 +239,7 @@ impl MqttSession {
         match error.code {
             ErrorCode::AccessRefused | ErrorCode::NotAllowed => reason::NOT_AUTHORIZED,
             ErrorCode::ResourceError => reason::QUOTA_EXCEEDED,
-            ErrorCode::PreconditionFailed if error.text.ends_with("is reached") => {
+            ErrorCode::PreconditionFailed if error.cause == ErrorCause::QueueLimit => {
                 reason::QUOTA_EXCEEDED
             }
             ErrorCode::ConnectionForced | ErrorCode::InternalError if !self.is_accepted => {

@@ -209,7 +209,9 @@ fn displaced_connection_retains_its_last_messages_together_and_discards_its_will
     assert!(
         matches!(&requests[..], [SessionRequest::Task(MqttTask::Retain(messages))] if messages.len() == 3)
     );
-    client.0.shut_down(TAKEN_OVER);
+    client
+        .0
+        .shut_down(&BrokerError::forced(TAKEN_OVER).caused_by(ErrorCause::SessionTakenOver));
     (0..3).for_each(|_| client.0.own_timer_expired());
     client
         .0

@@ -41,7 +41,7 @@ impl MqttServer {
                 if !(self.has_failed(node)
                     || self
                         .broker
-                        .close_client(node.pipe.node, owner, TAKEN_OVER)
+                        .close_displaced_client(node.pipe.node, owner, TAKEN_OVER)
                         .await)
                 {
                     return Err(unfinished());

@@ -127,7 +127,7 @@ impl Frontend for StreamSession {
     }
 
     /// Like RabbitMQ, it sends no Close, on which the JavaScript client throws an uncaught exception.
-    fn shut_down(&mut self, reason: &str) {
+    fn shut_down(&mut self, BrokerError { text: reason, .. }: &BrokerError) {
         self.flush_output();
         self.io.close(reason, CloseCode::Normal);
     }

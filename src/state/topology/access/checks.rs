@@ -13,7 +13,7 @@ use crate::{
     Bind, DeclareExchange, DeclareQueue, Destination, EVENT_EXCHANGE, Exchange, ExchangeKind,
     Permission, QueueRecord, Resource, Topology, default_refused, refused,
 };
-use leveret_base::{BrokerError, ErrorCode};
+use leveret_base::{BrokerError, ErrorCause, ErrorCode};
 
 /// The pseudo-queue of direct reply-to, which is also the prefix of its consumers' addresses.
 const REPLY_TO: &str = "amq.rabbitmq.reply-to";
@@ -80,7 +80,8 @@ impl<'t, 'u> UserAccess<'t, 'u> {
             permission.name(),
             self.user
         );
-        Err(BrokerError::new(ErrorCode::AccessRefused, text))
+        Err(BrokerError::new(ErrorCode::AccessRefused, text)
+            .caused_by(ErrorCause::MissingPermission))
     }
 
     /// Checks a passive declaration, for which any of the three permissions is enough. The error names `configure`.
@@ -134,7 +135,8 @@ impl<'t, 'u> UserAccess<'t, 'u> {
                     exchange_title(vhost, exchange),
                     self.user
                 );
-                result = Err(BrokerError::new(ErrorCode::AccessRefused, text));
+                result = Err(BrokerError::new(ErrorCode::AccessRefused, text)
+                    .caused_by(ErrorCause::MissingPermission));
             }
         }
         result

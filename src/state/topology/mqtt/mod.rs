@@ -21,7 +21,7 @@ use crate::legacy::mqtt::LegacyMqttState;
 use leveret_amqp::AMQPValue;
 use leveret_amqp::value::{as_text, long_string};
 use leveret_base::coding::{CodecError, Reader};
-use leveret_base::{Millis, PipeId, QueueId, SessionId, SetId, Timestamp};
+use leveret_base::{Millis, PipeId, QueueId, SessionId, SetId};
 use leveret_queue::set::mqtt::{MqttMessage, MqttWill, RetainedLimits};
 
 const QUEUE_NAME_BYTES_MAX: usize = 255;

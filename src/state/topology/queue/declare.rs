@@ -19,7 +19,9 @@ use crate::table::{format_value, lookup, text};
 use crate::{Topology, Vhost, locked, precondition, refused};
 use leveret_amqp::value::type_name;
 use leveret_amqp::{AMQPValue, FieldTable, LongString, ShortString};
-use leveret_base::{BrokerError, ClusterLevel, ErrorCode, Feature, QueueId, SetId, Timestamp};
+use leveret_base::{
+    BrokerError, ClusterLevel, ErrorCause, ErrorCode, Feature, QueueId, SetId, Timestamp,
+};
 
 pub(crate) const DEAD_LETTER_EXCHANGE: &str = "x-dead-letter-exchange";
 
@@ -205,7 +207,8 @@ fn check_queue_limit(topology: &Topology, vhost: &Vhost, name: &str) -> Result<(
         Some(limit) => Err(precondition(format!(
             "cannot declare queue '{name}': queue limit in vhost '{}' ({limit}) is reached",
             vhost.name()
-        ))),
+        ))
+        .caused_by(ErrorCause::QueueLimit)),
         None => Ok(()),
     }
 }

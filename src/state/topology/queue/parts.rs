@@ -5,7 +5,7 @@ use crate::queue::record::{Part, PartState, QueueRecord};
 use crate::{PartitionKeys, QueueTable, Topology, precondition};
 use leveret_base::coding::List;
 use leveret_base::coding::{CodecError, Fixed, Format, Plain, Reader};
-use leveret_base::{BrokerError, ClusterLevel, Feature, QueueId, SetId};
+use leveret_base::{BrokerError, Feature, QueueId, SetId};
 use leveret_base::{fields, variants};
 
 impl QueueRecord {

@@ -19,7 +19,7 @@ use crate::vhost::exchange_record::{
 use crate::{Vhost, default_refused, precondition, refused};
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::type_name;
-use leveret_base::{BrokerError, ClusterLevel, Feature, NodeId};
+use leveret_base::{BrokerError, ClusterLevel, ErrorCause, Feature, NodeId};
 
 pub(crate) const ALTERNATE: &str = "alternate-exchange";
 
@@ -159,7 +159,10 @@ pub(crate) fn known_kind(kind: &str, level: ClusterLevel) -> Result<ExchangeKind
             ExchangeKind::JmsTopic => level.has(Feature::JmsExchanges),
             _ => true,
         })
-        .ok_or_else(|| precondition(format!("unknown exchange type '{kind}'")))
+        .ok_or_else(|| {
+            precondition(format!("unknown exchange type '{kind}'"))
+                .caused_by(ErrorCause::UnknownExchangeType)
+        })
 }
 
 /// Checks the arguments that an exchange type requires.

@@ -3,11 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use leveret_base::{BrokerError, ChannelId, ErrorCode, Feature, QueueId, SetId};
-use leveret_client::{
-    COMMIT_OUTCOME_UNKNOWN, COMMIT_REFUSED, ChannelAnswer, ChannelRequest, PublishRequest,
-    Settlement,
-};
+use leveret_base::{BrokerError, ChannelId, ErrorCause, ErrorCode, Feature, QueueId, SetId};
+use leveret_client::{ChannelAnswer, ChannelRequest, PublishRequest, Settlement};
 use leveret_cluster::LeaseStatus;
 use leveret_queue::set::{Command, CommitRefusal, CommittedNumbers, KeyRole};
 use leveret_trace::Uid;
@@ -65,7 +62,7 @@ impl Connection {
             .iter()
             .any(|(route, _)| !route.limits.is_complete() && (!is_link || route.unroutable))
         {
-            return self.answer_commit(channel, Err(COMMIT_REFUSED.to_owned()));
+            return self.answer_commit(channel, Err(refused()));
         }
         let (mut parts, mut places) = (
             CommitParts::default(),
@@ -256,7 +253,7 @@ impl Connection {
                         .for_each(|uid| self.io.context.record_refusal(uid, "transaction failed"));
                 }
                 Err(match why {
-                    CommitRefusal::Full(_) => COMMIT_REFUSED.to_owned(),
+                    CommitRefusal::Full(_) => refused(),
                     CommitRefusal::LeaseEnded(queue) => {
                         lease_ended(self.io.node.record_of(queue).map(|record| record.title()))
                     }
@@ -266,7 +263,7 @@ impl Connection {
                 })
             }
             (_, CommitProgress::Complete) => Ok(()),
-            _ => Err(COMMIT_OUTCOME_UNKNOWN.to_owned()),
+            _ => Err(outcome_unknown()),
         };
         self.answer_commit(channel, result);
     }
@@ -342,13 +339,11 @@ impl Connection {
             });
     }
 
-    fn answer_commit(&mut self, channel: ChannelId, result: Result<(), String>) {
+    fn answer_commit(&mut self, channel: ChannelId, result: Result<(), BrokerError>) {
         self.transactions.forget(channel);
-        let failure =
-            |text| ChannelAnswer::Failed(BrokerError::new(ErrorCode::PreconditionFailed, text));
         self.io.frontend.answer_channel(
             channel,
-            result.map_or_else(failure, |()| ChannelAnswer::Done),
+            result.map_or_else(ChannelAnswer::Failed, |()| ChannelAnswer::Done),
         );
     }
 }
@@ -367,14 +362,31 @@ fn exempt_retries_from_leased_keys(
     }
 }
 
-fn lease_ended(queue: Option<String>) -> String {
+fn failure(text: impl Into<String>) -> BrokerError {
+    BrokerError::new(ErrorCode::PreconditionFailed, text)
+}
+
+/// The text is RabbitMQ's, although nothing of the transaction has taken effect.
+fn refused() -> BrokerError {
+    failure("partial tx completion").caused_by(ErrorCause::CommitRefused)
+}
+
+fn outcome_unknown() -> BrokerError {
+    failure("partial tx completion: the outcome of the commit is unknown")
+        .caused_by(ErrorCause::CommitOutcomeUnknown)
+}
+
+fn lease_ended(queue: Option<String>) -> BrokerError {
     let from = queue
         .map(|title| format!(" from {title}"))
         .unwrap_or_default();
-    format!("the transaction was rolled back, because the lease of a delivery{from} has ended")
+    failure(format!(
+        "the transaction was rolled back, because the lease of a delivery{from} has ended"
+    ))
 }
 
-fn interrupted() -> String {
-    "the transaction was rolled back, because one of its queues has moved or was unreachable"
-        .to_owned()
+fn interrupted() -> BrokerError {
+    failure(
+        "the transaction was rolled back, because one of its queues has moved or was unreachable",
+    )
 }

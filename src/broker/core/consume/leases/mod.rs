@@ -8,8 +8,8 @@ use bytes::Bytes;
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::{table, table_to_bytes};
 use leveret_base::{
-    BrokerError, ChannelId, Clock, ConsumerId, ErrorCode, Feature, Millis, QueueId, SetId,
-    Timestamp, WallClock,
+    BrokerError, ChannelId, Clock, ConsumerId, ErrorCode, Millis, QueueId, SetId, Timestamp,
+    WallClock,
 };
 use leveret_client::{FailedOperation, Lease, SettleOutcome, Settlement};
 use leveret_cluster::QueueUse;
@@ -255,7 +255,8 @@ impl HeldLeases {
                 "{text}"
             );
             if !is_cancelled {
-                io.frontend.shut_down(text);
+                io.frontend
+                    .shut_down(&leveret_base::BrokerError::forced(text));
             }
             return;
         };

@@ -15,7 +15,8 @@ use tokio::sync::oneshot;
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::{table_from_bytes, table_to_bytes};
 use leveret_base::{
-    ChannelId, Clock, ConsumerId, HashMap, Millis, QueueId, SessionId, Timestamp, WallClock,
+    BrokerError, ChannelId, Clock, ConsumerId, HashMap, Millis, QueueId, SessionId, Timestamp,
+    WallClock,
 };
 use leveret_client::ChannelState;
 use leveret_net::wire::TlsView;
@@ -29,7 +30,7 @@ use crate::observe::meters::ChannelMeter;
 #[derive(Debug)]
 pub enum ConnectionCommand {
     /// Close the connection with code 320 and this text.
-    Close(String),
+    Close(BrokerError),
     /// Close the connection if one of these deleted queues is its exclusive queue.
     LostQueues(Arc<leveret_base::HashSet<QueueId>>),
     /// End the consumers of the queues that its user may no longer read.
@@ -157,7 +158,12 @@ impl Client {
 
     /// Ends it with 320 CONNECTION_FORCED and this text.
     pub fn close(&self, text: &str) {
-        self.command.send(ConnectionCommand::Close(text.to_owned()));
+        self.close_with(BrokerError::forced(text));
+    }
+
+    /// Ends it with this error.
+    pub fn close_with(&self, reason: BrokerError) {
+        self.command.send(ConnectionCommand::Close(reason));
     }
 
     pub(crate) fn report_lost_queues(&self, queues: Arc<leveret_base::HashSet<QueueId>>) {

@@ -25,7 +25,7 @@ use crate::run::membership::lone::Rank;
 use crate::run::neighbours::advice;
 use leveret_base::{ClusterLevel, Digest, HashMap, HashSet, NodeId};
 pub use leveret_replication::peer::Membership;
-use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::peer::control::{ControlError, PeerRequest, PeerResponse};
 use leveret_replication::peer::{PeerHub, PeerLinks};
 use leveret_runtime::Supervisor;
 use leveret_topology::{Formation, NodeRecord, NodeState};
@@ -258,17 +258,18 @@ async fn greet_peers(
                 peers,
                 formed,
             }),
-            Ok(_) => Err((address, "unexpected response".to_owned())),
-            Err(error) => Err((address, error.to_string())),
+            Ok(_) => Err((address, ControlError::UnknownResponse)),
+            Err(error) => Err((address, error)),
         }
     });
     let mut hellos = Vec::new();
     for result in futures_util::future::join_all(requests).await {
         match result {
             Ok(one) => hellos.push(one),
-            Err((address, reason)) => {
+            Err((address, error)) => {
+                let reason = error.to_string();
                 if logged_errors.get(address) != Some(&reason) {
-                    match advice(&reason) {
+                    match advice(error.cause()) {
                         Some(advice) => {
                             tracing::warn!(address, reason, "cannot reach a peer: {advice}");
                         }

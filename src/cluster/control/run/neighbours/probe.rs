@@ -4,15 +4,20 @@ use futures_util::future::OptionFuture;
 use rand::seq::IteratorRandom;
 use tokio::time::{Instant, timeout};
 
-use super::{CUT_LINK, Neighbours, ProbeResult, REPLACED, RESPONSE_TIMEOUT, STALLED, advice};
+use super::{CUT_LINK, Neighbours, ProbeResult, REPLACED, RESPONSE_TIMEOUT, advice};
 use leveret_base::NodeId;
+use leveret_raft::{TransportCause, TransportError};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
-use leveret_replication::peer::{NODE_STARTING, NodeCondition, NodeIdentity, RelayRoute};
+use leveret_replication::peer::{NodeCondition, NodeIdentity, RelayRoute};
 use leveret_topology::NodeRecord;
 
 impl Neighbours {
     /// Returns the result, and the reason why the direct link has failed, if it has.
-    pub(super) async fn probe(&self, node: &NodeRecord, stopping: bool) -> (ProbeResult, String) {
+    pub(super) async fn probe(
+        &self,
+        node: &NodeRecord,
+        stopping: bool,
+    ) -> (ProbeResult, Option<TransportError>) {
         let address = self
             .links
             .address(node.id)
@@ -43,7 +48,12 @@ impl Neighbours {
         }
         // As with other problems, a second probe must confirm this one.
         let is_relayed = current.is_some() && relayed.is_some();
-        let relay_advice = is_relayed.then(|| advice(&reason).unwrap_or(CUT_LINK));
+        let relay_advice = is_relayed.then(|| {
+            reason
+                .as_ref()
+                .and_then(|error| advice(error.cause))
+                .unwrap_or(CUT_LINK)
+        });
         let was_relayed = std::mem::replace(
             &mut self.known.lock().entry(node.id).or_default().relay_advice,
             relay_advice,
@@ -52,7 +62,7 @@ impl Neighbours {
         if is_relayed && !was_relayed {
             tracing::warn!(
                 node = node.name,
-                reason,
+                reason = reason.as_ref().map(|error| &error.text),
                 "the link to a node is cut; another node relays its traffic"
             );
         } else if was_relayed && !has_failed(&direct) {
@@ -86,7 +96,7 @@ impl Neighbours {
         node: NodeId,
         relay: Option<RelayRoute>,
         stopping: bool,
-    ) -> (ProbeResult, String) {
+    ) -> (ProbeResult, Option<TransportError>) {
         let identity = NodeIdentity {
             node: self.own.node,
             name: self.name.clone(),
@@ -105,14 +115,16 @@ impl Neighbours {
                     if problem == REPLACED {
                         self.replaced.cancel();
                     }
-                    return (ProbeResult::Rejected(problem), String::new());
+                    return (ProbeResult::Rejected(problem), None);
                 }
                 Ok(PeerResponse::Condition(condition)) => Ok(Some(condition)),
                 _ => Ok(None),
             },
-            Ok(Err(error)) if error.0.contains(NODE_STARTING) => Ok(Some(NodeCondition::default())),
-            Ok(Err(error)) => Err(error.0),
-            Err(_) => Err("timed out".to_owned()),
+            Ok(Err(error)) if error.cause == TransportCause::NodeStarting => {
+                Ok(Some(NodeCondition::default()))
+            }
+            Ok(Err(error)) => Err(error),
+            Err(_) => Err(TransportError::other("timed out")),
         };
         let mut known = self.known.lock();
         let last = &mut known.entry(node).or_default().condition;
@@ -126,15 +138,13 @@ impl Neighbours {
                 .flatten()
                 .map(|condition| (condition, sent_at));
         }
-        match condition {
+        let error = match condition {
             Ok(Some(NodeCondition {
                 is_stalled: true, ..
-            })) => (
-                ProbeResult::Unreachable(advice(STALLED)),
-                STALLED.to_owned(),
-            ),
-            Ok(_) => (ProbeResult::Reachable, String::new()),
-            Err(reason) => (ProbeResult::Unreachable(advice(&reason)), reason),
-        }
+            })) => TransportError::new(TransportCause::DiskStalled, "its disk has stalled"),
+            Ok(_) => return (ProbeResult::Reachable, None),
+            Err(error) => error,
+        };
+        (ProbeResult::Unreachable(advice(error.cause)), Some(error))
     }
 }

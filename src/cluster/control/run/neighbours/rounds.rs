@@ -11,8 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Neighbours, ProbeResult, StatusChange, schedule};
 use crate::run::rules::UNREACHABLE_AFTER;
-use leveret_base::{Feature, NodeId};
-use leveret_replication::peer::CONNECTION_REFUSED;
+use leveret_base::NodeId;
 use leveret_topology::NodeRecord;
 
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -137,17 +136,20 @@ impl Neighbours {
             .name
             .clone_from(&node.name);
         let sent_at = Instant::now();
-        let (result, reason) = self.probe(node, false).await;
+        let (result, error) = self.probe(node, false).await;
+        let (cause, reason) = error.map(|error| (error.cause, error.text)).unzip();
         let mut known = self.known.lock();
         let neighbour = known.entry(node.id).or_default();
         neighbour.record_silence(&result, sent_at);
-        neighbour.refused_incarnation = (reason == CONNECTION_REFUSED).then_some(node.incarnation);
+        neighbour.refused_incarnation = (cause
+            == Some(leveret_raft::TransportCause::ConnectionRefused))
+        .then_some(node.incarnation);
         let advice = match result {
             ProbeResult::Unreachable(advice) => advice,
             _ => None,
         };
         if let Some(change) = neighbour.record_probe(result) {
-            log_status_change(&node.name, &change, &reason, advice);
+            log_status_change(&node.name, &change, &reason.unwrap_or_default(), advice);
         }
         let is_absent = neighbour
             .silent_since

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::{PeerRequest, PeerResponse};
-use crate::peer::{Addressee, CONNECTION_REFUSED, PeerLinks};
+use crate::peer::{Addressee, PeerLinks};
 use leveret_base::ClusterLevel;
-use leveret_raft::TransportError;
+use leveret_raft::{TransportCause, TransportError};
 
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -27,7 +27,16 @@ impl ControlError {
     /// Returns whether the node's host has refused the connection, so that the node is not running.
     #[must_use]
     pub fn is_refusal(&self) -> bool {
-        matches!(self, Self::Transport(error) if error.0 == CONNECTION_REFUSED)
+        self.cause() == TransportCause::ConnectionRefused
+    }
+
+    /// Returns what has caused it.
+    #[must_use]
+    pub fn cause(&self) -> TransportCause {
+        match self {
+            Self::Transport(error) => error.cause,
+            _ => TransportCause::Other,
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{CallTarget, ChannelKind, PeerLinks, first_message, single_message, transport_error};
+use super::{CallTarget, ChannelKind, PeerLinks, first_message, single_message};
 use crate::peer::{self, RelayRoute};
 use leveret_base::{NodeId, SetId};
 use leveret_raft::{TransitProgress, TransportError};
@@ -89,7 +89,7 @@ impl PeerLinks {
         );
         let response = async { first_message(&mut call.await?.recording(&progress)).await };
         let response = progress.timeout(limit, response).await;
-        response.ok_or_else(|| transport_error("timed out"))?
+        response.ok_or_else(|| TransportError::other("timed out"))?
     }
 
     async fn call_control(&self, to: &CallTarget, frame: Bytes) -> Result<Bytes, TransportError> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::StreamExt;
 
-use super::{ChannelKind, PeerLinks, first_message, single_message, transport_error};
+use super::{ChannelKind, PeerLinks, first_message, single_message};
 use crate::peer::{self, frame};
 use leveret_base::SetId;
 use leveret_raft::{
@@ -52,7 +52,7 @@ impl Transport for PeerLinks {
             let responses = links.call(&to, kind, peer::APPENDS, set, body).await?;
             let responses = responses
                 .into_stream()
-                .map(|response| response.map_err(transport_error));
+                .map(|response| response.map_err(|status| peer::error_of(&status)));
             let boxed: BoxStream<Result<Bytes, TransportError>> = Box::pin(responses);
             Ok(boxed)
         })
@@ -67,9 +67,14 @@ impl Transport for PeerLinks {
         Box::pin(async move {
             let body = frame::body(frames.map(Ok::<_, tonic::Status>));
             let call = links.call(&to, ChannelKind::Snapshot, peer::SNAPSHOT, set, body);
-            match call.await?.next().await.map_err(transport_error)? {
+            match call
+                .await?
+                .next()
+                .await
+                .map_err(|status| peer::error_of(&status))?
+            {
                 Some(message) => Ok(Bytes::from(message)),
-                None => Err(transport_error("the peer sent no response")),
+                None => Err(TransportError::other("the peer sent no response")),
             }
         })
     }

@@ -12,7 +12,7 @@ mod apply;
 mod codec;
 mod retained;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use self::retained::RetainedMessages;
 use crate::MqttSessionKey;
