@@ -311,6 +311,15 @@ impl<'a> QueueCopy<'a> {
             }
             self.await_distant_copy(0, DISTANT_TIMEOUT).await?;
             self.await_turn().await;
+            // The queue's clients would only wait until that node's suspension has timed out.
+            let health = mover.cluster.health();
+            if let Some(node) = health
+                .unreachable()
+                .into_iter()
+                .find(|node| !health.failed().contains_key(node))
+            {
+                return Err(MoveError::NodeBusy(mover.cluster.name_of(node)));
+            }
             (next.phase, next.handover) = mover
                 .cluster
                 .topology()
