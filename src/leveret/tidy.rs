@@ -35,7 +35,7 @@ const MODULE_LAYERS: [(&str, &str, &str); 4] = [
     (
         "cluster/control/run/",
         "crate::run",
-        "options rules health neighbours load planner sets voter_changes deleted_queues elections expiry load_reports runners \
+        "options rules health neighbours load planner sets leading voter_changes deleted_queues elections expiry load_reports runners \
          membership reconcile moves level controller balance queue_repair set_recovery backup control start",
     ),
 ];

@@ -39,7 +39,7 @@ pub use direct::{DirectClient, FetchedMessage, PublishFailure};
 pub use forward::run as run_set_effects;
 pub use leveret_client::{Frontend, SettleOutcome};
 pub use leveret_cluster::LeaseStatus;
-pub use leveret_cluster::{DecryptedAccessKey, RunnerAssignments};
+pub use leveret_cluster::{DecryptedAccessKey, LeaderRounds, NextRound, RunnerAssignments};
 pub use leveret_queue::set::{KeyChange, ReachedLimit, Reply, mqtt};
 pub use leveret_queue::set::{
     Overflow, QueueDemand, QueueStats, ReadFrom, StreamQuery, StreamStart, StreamView,

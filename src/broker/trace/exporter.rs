@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use leveret_base::{Clock, SystemClock, Timestamp};
 use leveret_net::http_client::HttpClient;
-use leveret_runtime::Supervisor;
+use leveret_runtime::{Backoff, Supervisor};
 
 use super::collector::{CollectorEndpoint, connect};
 use super::spans::{Span, attribute};
@@ -229,7 +229,10 @@ impl ExportTask {
 
     /// Posts a batch of `count` spans, with retries. Returns how many of them the collector accepted.
     async fn deliver(&mut self, body: Bytes, count: u64) -> Result<u64, Stopped> {
-        let (deadline, mut backoff) = (Instant::now() + self.retry_limit, BACKOFF_MIN);
+        let (deadline, mut backoff) = (
+            Instant::now() + self.retry_limit,
+            Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
+        );
         while Instant::now() < deadline {
             let after = match self.post(body.clone()).await {
                 Outcome::Accepted { rejected, message } => {
@@ -246,8 +249,8 @@ impl ExportTask {
                 }
             };
             // The random part keeps the nodes of a cluster from retrying together.
-            let pause = after.max(backoff) + backoff.mul_f64(rand::random_range(0.0..0.5));
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            let pause = backoff.next_pause();
+            let pause = after.max(pause) + pause.mul_f64(rand::random_range(0.0..0.5));
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = self.supervisor.stopping() => return Err(Stopped),

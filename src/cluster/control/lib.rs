@@ -23,6 +23,7 @@ pub use run::backup::{BACKUP_END, BackupWriter};
 pub use run::control::status::{listed_queues_in, part_state_name, unescape_status_field};
 pub use run::elections::format_sets;
 pub use run::health::ClusterHealth;
+pub use run::leading::{LeaderRounds, NextRound};
 pub use run::level::{FeatureLevels, LevelError};
 pub use run::load::LoadMonitor;
 pub use run::membership::formation::{

@@ -29,7 +29,7 @@ use tokio::time::Instant;
 use leveret_base::coding::Stored;
 use leveret_base::{HashMap, NodeId, PipeId, Position, PositionRun, SetId, Timestamp};
 use leveret_queue::set::{Reply, receiver_of};
-use leveret_runtime::Supervisor;
+use leveret_runtime::{Backoff, Supervisor};
 
 pub use self::handover::AttachedReplica;
 use super::mailbox::Event;
@@ -225,7 +225,7 @@ impl RemoteSet {
 
     /// Watches the set on one member after another. Never completes.
     async fn watch_any_member(&self, progress: &mut WatchProgress) {
-        let (mut attempt, mut pause) = (0, RETRY_MIN);
+        let (mut attempt, mut backoff) = (0, Backoff::new(RETRY_MIN, RETRY_MAX));
         loop {
             let candidates = self.peers.by_distance(self.set());
             if let Some((_, node)) = candidates.get(attempt % candidates.len().max(1)) {
@@ -239,14 +239,15 @@ impl RemoteSet {
                         continue;
                     }
                 };
-                pause = if was_established { RETRY_MIN } else { pause };
+                if was_established {
+                    backoff.reset();
+                }
             }
             attempt += 1;
             self.watched.lock().take();
             self.leader.send_replace(None);
             self.handle_unreachable_owner(progress);
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RETRY_MAX);
+            backoff.sleep().await;
         }
     }
 

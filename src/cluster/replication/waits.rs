@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout};
 
 use super::outbox::Outbox;
 use leveret_raft::Group;
+use leveret_runtime::Backoff;
 
 /// The delay before the first log line, and the longest interval between two.
 const FIRST_LOG_AFTER: Duration = Duration::from_secs(5);
@@ -27,9 +28,10 @@ async fn log_slow_wait_after<T>(
     wait: impl Future<Output = T>,
 ) -> T {
     let mut wait = pin!(wait);
-    let (begin, mut pause, mut logged) = (Instant::now(), first, false);
+    let (begin, mut backoff, mut logged) =
+        (Instant::now(), Backoff::new(first, LOG_INTERVAL_MAX), false);
     loop {
-        if let Ok(done) = timeout(pause, &mut wait).await {
+        if let Ok(done) = timeout(backoff.next_pause(), &mut wait).await {
             if logged {
                 tracing::info!(seconds = begin.elapsed().as_secs(), "startup continues");
             }
@@ -41,7 +43,6 @@ async fn log_slow_wait_after<T>(
             false => tracing::info!(seconds, "startup is waiting: {what}"),
         }
         logged = true;
-        pause = (pause * 2).min(LOG_INTERVAL_MAX);
     }
 }
 

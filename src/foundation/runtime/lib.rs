@@ -1,8 +1,10 @@
 //! Task spawning. All tasks are spawned here, so that they are named, counted and awaited at shutdown.
 
 pub mod audit;
+mod backoff;
 pub mod inline;
 mod lazy_timer;
+mod log_limit;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -15,7 +17,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+pub use backoff::Backoff;
 pub use lazy_timer::LazyTimer;
+pub use log_limit::LogLimit;
 
 /// A task whose code is compiled in the crate that boxes it, at that crate's optimisation level.
 pub type BoxedTask<T = ()> = Pin<Box<dyn Future<Output = T> + Send>>;

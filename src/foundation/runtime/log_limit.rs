@@ -1,4 +1,4 @@
-//! Limits how often a log line is written when clients can trigger it at any rate.
+//! Limits how often a log line is written when clients or peers can trigger it at any rate.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The time of the last line, and the number of events since then.
 #[derive(Debug, Default)]
-pub(crate) struct LogLimit(Mutex<(Option<Instant>, u64)>);
+pub struct LogLimit(Mutex<(Option<Instant>, u64)>);
 
 impl LogLimit {
     /// Counts an event. If a line is due, returns the number of events since the previous line, this one included.

@@ -25,7 +25,7 @@ use serde_json::Value;
 
 use leveret_api_types::migration::{MigrationCheck, MigrationRequest};
 use leveret_base::{Clock, WallClock};
-use leveret_core::{Broker, QueueStats};
+use leveret_core::{Broker, LeaderRounds, NextRound, QueueStats};
 use leveret_runtime::BoxedTask;
 use leveret_topology::QueueRecord;
 
@@ -35,7 +35,7 @@ pub use record::status;
 use record::JobRecord;
 use source::Source;
 
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(500);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The operations of the management API that a migration needs.
@@ -124,21 +124,26 @@ pub async fn end_now(node: &Arc<Broker>, is_aborted: bool) -> Result<(), String>
 /// Runs the cluster's migration whenever this node leads the topology, until the node stops.
 pub fn run(node: Arc<Broker>, host: Arc<dyn MigrationHost>) -> BoxedTask {
     Box::pin(async move {
-        let mut changes = node.topology().changes();
-        while !node.supervisor.is_stopping() {
-            let record = running_job(&node);
+        let (mut rounds, mut next) = (
+            LeaderRounds::new(&node.cluster, ROUND_INTERVAL_MIN),
+            NextRound::OnChange,
+        );
+        loop {
+            tokio::select! {
+            biased;
+            () = node.supervisor.stopping() => return,
+            _ = rounds.wait_for(next) => {}
+            }
+            next = running_job(&node).map_or(NextRound::OnChange, |_| {
+                NextRound::After(ROUND_INTERVAL_MIN)
+            });
             // A new leader may not have applied its predecessor's last steps yet, and would repeat them.
-            if record.is_some()
-                && node.leads_topology()
+            if next != NextRound::OnChange
                 && let Ok(Ok(())) =
                     tokio::time::timeout(CATCH_UP_TIMEOUT, node.cluster.topology_barrier()).await
                 && let Some(record) = running_job(&node)
             {
                 job::run(&node, &*host, &record).await;
-            }
-            tokio::select! {
-                () = async { tokio::time::sleep(LEADER_CHECK_INTERVAL).await; if record.is_none() { drop(changes.changed().await) } } => {}
-                () = node.supervisor.stopping() => {}
             }
         }
     })

@@ -17,10 +17,10 @@ use http::StatusCode;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, RetryError};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use client::BucketClient;
-use leveret_runtime::Supervisor;
+use leveret_runtime::{Backoff, Supervisor};
 
 pub use object_store;
 pub use settings::{BucketCredentials, BucketEncryption, BucketSettings, ProxyUrl, is_plain_url};
@@ -51,13 +51,15 @@ pub enum BucketError {
 pub async fn with_retries<'a, T>(
     request: impl Fn() -> BoxFuture<'a, Result<T, BucketError>>,
 ) -> Result<T, BucketError> {
-    let (deadline, mut delay) = (Instant::now() + RETRY_TIME_MAX, RETRY_DELAYS.0);
+    let (deadline, mut backoff) = (
+        Instant::now() + RETRY_TIME_MAX,
+        Backoff::new(RETRY_DELAYS.0, RETRY_DELAYS.1),
+    );
     loop {
         match request().await {
-            Err(BucketError::Unavailable(_)) if Instant::now() < deadline => sleep(delay).await,
+            Err(BucketError::Unavailable(_)) if Instant::now() < deadline => backoff.sleep().await,
             result => return result,
         }
-        delay = RETRY_DELAYS.1.min(2 * delay);
     }
 }
 

@@ -8,9 +8,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use leveret_base::{BrokerError, ErrorCode};
+use leveret_cluster::{LeaderRounds, NextRound};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{
     Principal, QueueRecord, TopologyCommand, UpdateQueue, delayed_queue, delayed_queue_arguments,
@@ -19,7 +20,7 @@ use leveret_topology::{
 use crate::node::Broker;
 use crate::node::caller::Caller;
 
-/// The interval at which the leader looks for changes of the topology.
+/// The shortest interval at which the leader examines a changed topology.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval at which it repeats a failed step, and checks whether a holding queue without an exchange has become empty.
@@ -89,19 +90,16 @@ fn stored_messages(reply: &Reply) -> u64 {
 
 /// Keeps the holding queues in line with the exchanges while this node leads the topology. Never returns.
 pub(crate) async fn maintain_delayed_queues(node: Arc<Broker>) {
-    let (mut checked_version, mut has_work, mut retry_at) = (None, false, Instant::now());
+    let (mut rounds, mut next) = (
+        LeaderRounds::new(&node.cluster, CHECK_INTERVAL),
+        NextRound::OnChange,
+    );
     loop {
-        sleep(CHECK_INTERVAL).await;
-        let version = Some(node.topology().version());
-        if !node.leads_topology() {
-            checked_version = None;
-        } else if (version != checked_version || has_work) && retry_at <= Instant::now() {
-            checked_version = version;
-            has_work = !(create_missing(&node).await & delete_unused(&node).await);
-            if has_work {
-                retry_at = Instant::now() + RETRY_AFTER;
-            }
-        }
+        rounds.wait_for(next).await;
+        next = match create_missing(&node).await & delete_unused(&node).await {
+            true => NextRound::OnChange,
+            false => NextRound::After(RETRY_AFTER),
+        };
     }
 }
 

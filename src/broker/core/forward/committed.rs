@@ -13,6 +13,7 @@ use leveret_queue::set::{
     Command, CommittedNumbers, CommittedPart, ForwardReport, ForwardResult, Forwarding,
     OutgoingList, Reply,
 };
+use leveret_runtime::Backoff;
 use leveret_topology::Topology;
 
 use super::leaders::is_removed;
@@ -101,7 +102,7 @@ fn part_of(numbers: &CommittedNumbers, publishes: &[TransactionPublish]) -> Comm
 
 /// Waits until a set shows that the publishes have been stored. Returns false if the set has been removed.
 async fn await_forwarded(node: &Broker, set: SetId, part: &CommittedPart) -> bool {
-    let mut pause = Duration::ZERO;
+    let mut backoff = None;
     while let Some(handle) = node.cluster.set(set).filter(|_| !is_removed(node, set)) {
         let next_entry = handle
             .with(|replica| (!replica.machine().has_forwarded(part)).then(|| replica.next_entry()));
@@ -114,10 +115,11 @@ async fn await_forwarded(node: &Broker, set: SetId, part: &CommittedPart) -> boo
                 if handle.request(&check).await == Ok(Reply::Done) {
                     return true;
                 }
-                if !pause.is_zero() {
-                    sleep(pause).await;
+                // The first repeat follows at once.
+                match &mut backoff {
+                    Some(backoff) => Backoff::sleep(backoff).await,
+                    None => backoff = Some(Backoff::new(Duration::from_millis(1), PAUSE_MAX)),
                 }
-                pause = PAUSE_MAX.min(2 * pause + Duration::from_millis(1));
             }
         }
     }

@@ -11,8 +11,8 @@ use leveret_queue::set::DeathReason;
 use leveret_topology::{DeadLetterTarget, QueueRecord};
 
 use crate::node::Broker;
-use crate::observe::log_limit::LogLimit;
 use crate::rules::death::ReceiveHistory;
+use leveret_runtime::LogLimit;
 
 fn has_dead_letter_queue(record: &QueueRecord) -> bool {
     record.settings.values.contains_key("dead-letter-queue")

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use leveret_base::{Feature, Limit, PositionRun, QueueId, SetId};
 use leveret_cluster::{LeaseStatus, SetHandle};
 use leveret_queue::set::{Command, DeadLetter, ForwardResult, OutgoingBatch, OutgoingList};
+use leveret_runtime::Backoff;
 
 use super::attempt::{Attempt, MessageOutcome};
 use super::routing::{BatchRouter, Routed};
@@ -60,7 +61,7 @@ pub(super) struct ListForwarder {
     /// The next retry begins after this ID, so that they take turns.
     retry_after_id: u64,
     retry_at: Instant,
-    retry_pause: Duration,
+    backoff: Backoff,
     /// The size of the next batch. It shrinks while a target takes few messages, because even a refused one is written to its log.
     /// A waiting list begins with one, because its target has held messages up.
     batch_max: usize,
@@ -90,7 +91,7 @@ impl ListForwarder {
             unroutable_in: None,
             retry_after_id: 0,
             retry_at: Instant::now(),
-            retry_pause: RETRY_AFTER_MIN,
+            backoff: Backoff::new(RETRY_AFTER_MIN, RETRY_AFTER_MAX),
             batch_max: list.target.map_or(BATCH_MESSAGES_MAX.get(), |_| 1),
             proven_id: 0,
             overdue_id: 0,
@@ -142,11 +143,6 @@ impl ListForwarder {
     /// Returns the ID up to which retried messages have fallen too far behind.
     fn left_behind_id(&self) -> u64 {
         self.passed_id.saturating_sub(WINDOW_IDS.get())
-    }
-
-    fn lengthen_pause(&mut self) -> Duration {
-        let longer = RETRY_AFTER_MAX.min(self.retry_pause * 2);
-        std::mem::replace(&mut self.retry_pause, longer)
     }
 
     /// Returns the ID after which the next batch begins, and whether it is a retry. Returns `None` if the list must wait for a retry.
@@ -229,7 +225,7 @@ impl ListForwarder {
         };
         if self.is_still_refused(&batch.messages[0], &routed[0]) {
             drop((queue_use, memory, routed));
-            return sleep(self.lengthen_pause()).await;
+            return self.backoff.sleep().await;
         }
         let Some(lists) = router.target_lists(&batch, &routed) else {
             return;
@@ -324,7 +320,7 @@ impl ListForwarder {
     async fn await_routing(&mut self, obstacle: Obstacle, last_id: u64) {
         self.report(Some(obstacle));
         if obstacle != Obstacle::Topology {
-            return sleep(self.lengthen_pause()).await;
+            return self.backoff.sleep().await;
         }
         // Without a quorum, one request waits for as long as the node runs. Repeating it would only fill the pipe.
         let (synchronised, ()) =
@@ -383,9 +379,9 @@ impl ListForwarder {
         if held_by.is_some() {
             self.proven_id = 0;
             if left < tried {
-                self.retry_pause = RETRY_AFTER_MIN;
+                self.backoff.reset();
             }
-            let pause = self.lengthen_pause();
+            let pause = self.backoff.next_pause();
             return Some(match self.list.is_committed() {
                 true => pause.min(COMMITTED_RETRY_AFTER_MAX),
                 false => pause,
@@ -397,13 +393,13 @@ impl ListForwarder {
         }
         if is_retry || !was_retrying {
             if !was_retrying || self.retried.len() < before {
-                self.retry_pause = RETRY_AFTER_MIN;
+                self.backoff.reset();
             }
             // The replicas with an intact copy may be down for a while, and each attempt logs an error.
             let pause = if obstacle == Some(Obstacle::Unreadable) {
                 RETRY_AFTER_MAX
             } else {
-                self.lengthen_pause()
+                self.backoff.next_pause()
             };
             self.retry_at = Instant::now() + pause;
             let has_later = self

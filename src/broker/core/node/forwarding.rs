@@ -13,7 +13,7 @@ use leveret_cluster::SetHandle;
 use leveret_queue::set::{OutgoingList, TransactionId};
 
 use crate::node::Broker;
-use crate::observe::log_limit::LogLimit;
+use leveret_runtime::LogLimit;
 
 /// The most bytes of messages of one [`ReadKind`] that have been read and not yet sent.
 const READ_BYTES_MAX: Limit<u32> = Limit::new(16 << 20, 1);

@@ -52,9 +52,9 @@ use crate::node::limits::descriptors::DescriptorBudget;
 use crate::node::limits::memory::MemoryBudget;
 use crate::node::polls::LongPolls;
 use crate::node::replies::ReplyRegistry;
-use crate::observe::log_limit::LogLimit;
 use crate::observe::meters::Meters;
 use crate::observe::stats::Stats;
+use leveret_runtime::LogLimit;
 
 /// Limits on the number of channels, queues and exchanges. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

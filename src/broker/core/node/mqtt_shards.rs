@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
-use tokio::time::sleep;
 
 use leveret_base::coding::Stored;
 use leveret_base::coding::{Reader, Writer};
@@ -16,12 +15,12 @@ use leveret_queue::set::mqtt::{
     MqttAction, MqttMessage, MqttQuery, MqttRetain, MqttShard, MqttView, RetainedTopic,
 };
 use leveret_queue::set::{Command, Reply};
+use leveret_runtime::Backoff;
 
 use crate::node::Broker;
 
 /// The first byte of another node's query.
 const QUERY_TAG: u8 = 2;
-/// The pause after each attempt doubles, from 1 ms on.
 const QUERY_ATTEMPTS: usize = 12;
 
 fn unavailable() -> BrokerError {
@@ -114,6 +113,7 @@ impl ShardAccess {
     /// Answers a query from this node's replica, or else from another member.
     pub async fn query(&self, query: &MqttQuery) -> Result<MqttView, BrokerError> {
         let set = self.handle.outbox().set();
+        let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_secs(5));
         for attempt in 0..QUERY_ATTEMPTS {
             if let Some(view) = self.node.view_shard_at(set, self.shard, self.index, query) {
                 return Ok(view);
@@ -129,7 +129,7 @@ impl ShardAccess {
             {
                 return Ok(view);
             }
-            sleep(Duration::from_millis(1 << attempt)).await;
+            backoff.sleep().await;
         }
         Err(unavailable())
     }

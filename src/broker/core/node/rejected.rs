@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use leveret_base::{ChannelId, QueueId, SetId};
 use leveret_queue::set::{Command, Reply};
+use leveret_runtime::Backoff;
 use leveret_topology::QueueRecord;
 
 use crate::node::Broker;
@@ -86,11 +87,10 @@ impl PendingDeadLetters {
             // The command follows the rejection in the same pipe.
             let inspect = Command::InspectPart { queue };
             let published = async {
-                let mut pause = POLL_INTERVAL_MIN;
+                let mut backoff = Backoff::new(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
                 while matches!(handle.request(&inspect).await, Ok(Reply::Part(part)) if part.dead_letters > 0)
                 {
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(POLL_INTERVAL_MAX);
+                    backoff.sleep().await;
                 }
             };
             drop(tokio::time::timeout_at(deadline, published).await);

@@ -1,6 +1,5 @@
 //! Counters and gauges, and the limit on repeated log lines.
 
-pub(crate) mod log_limit;
 pub(crate) mod meters;
 pub(crate) mod protocol_counters;
 pub(crate) mod published_queues;

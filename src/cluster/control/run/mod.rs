@@ -9,6 +9,7 @@
 //! | [`neighbours`], [`load`] | What a node observes: who is reachable, and how busy |
 //! | [`planner`] | Computes where replicas and leaders belong |
 //! | [`sets`] | [`sets::Cluster`]: a node's sets with their tiered storage, and its copy of the topology |
+//! | [`leading`] | Paces the tasks of the topology's leader |
 //! | [`voter_changes`], [`deleted_queues`], [`elections`], [`expiry`], [`load_reports`], [`runners`] | Small tasks of every node |
 //! | [`membership`] | Adds nodes, and changes their states |
 //! | [`reconcile`] | Makes this node's replicas match the records |
@@ -30,6 +31,7 @@ pub(super) mod deleted_queues;
 pub(super) mod elections;
 pub(super) mod expiry;
 pub(super) mod health;
+pub(super) mod leading;
 pub(super) mod level;
 pub(super) mod load;
 pub(super) mod load_reports;

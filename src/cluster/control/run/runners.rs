@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use crate::run::leading::{LeaderRounds, NextRound};
 use leveret_base::{Limit, NodeId};
 use leveret_topology::{
     MembersCommand, NodeRecord, NodeState, ParameterKey, Runners, Topology, TopologyCommand,
@@ -152,14 +153,19 @@ impl RunnerAssignments {
 
     async fn assign_as_leader(&self) {
         let cluster = &self.cluster;
-        let mut changes = cluster.topology().changes();
-
+        let (mut rounds, mut next) = (
+            LeaderRounds::new(cluster, Duration::ZERO),
+            NextRound::OnChange,
+        );
         loop {
-            drop(timeout(CHECK_INTERVAL, changes.changed()).await);
-            let current = cluster.topology_group().is_leader().then(|| self.current());
-            let Some(current) = current.filter(|current| !current.is_empty()) else {
+            rounds.wait_for(next).await;
+            let current = self.current();
+            if current.is_empty() {
+                next = NextRound::OnChange;
                 continue;
-            };
+            }
+            // The failure of a runner's node does not change the topology.
+            next = NextRound::OnChangeOr(CHECK_INTERVAL);
             let runners = assign(&current, &self.availability());
             if runners.0.is_empty() {
                 continue;

@@ -25,7 +25,6 @@ use hyper::rt::Executor;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
@@ -56,7 +55,7 @@ use leveret_net::tls::{CertificateRefused, TlsMismatch, mismatch_of_nodes};
 use leveret_raft::{
     BoxStream, Group, NodeHeartbeats, PeerFrame, TransitProgress, TransportCause, TransportError,
 };
-use leveret_runtime::Supervisor;
+use leveret_runtime::{LogLimit, Supervisor};
 
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,8 +64,6 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 const PENDING_RESET_STREAMS_MAX: usize = 10_000;
 /// The error text with which a node rejects a request without TLS.
 const TLS_REQUIRED: &str = "the peer requires TLS between nodes";
-/// The minimum time between two log lines about peers that are rejected for the same reason.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause after a failure to accept a connection, for example because the process has no file descriptor left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -77,9 +74,9 @@ struct PeerService {
     hub: Arc<PeerHub>,
     own: Arc<OwnIdentity>,
     security: PeerSecurity,
-    wrong_secret_log: LogThrottle,
-    wrong_cluster_log: LogThrottle,
-    refused_certificate_log: LogThrottle,
+    wrong_secret_log: LogLimit,
+    wrong_cluster_log: LogLimit,
+    refused_certificate_log: LogLimit,
     unauthenticated: Arc<Unauthenticated>,
 }
 
@@ -93,21 +90,6 @@ impl fmt::Display for RemoteAddress {
             Some(address) => write!(f, "{address}"),
             None => f.write_str("a peer"),
         }
-    }
-}
-
-/// Limits the rate of a log line that a peer can trigger many times a second.
-#[derive(Default)]
-struct LogThrottle(Mutex<Option<Instant>>);
-
-impl LogThrottle {
-    fn should_log(&self) -> bool {
-        let mut last = self.0.lock();
-        let due = last.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
-        if due {
-            *last = Some(Instant::now());
-        }
-        due
     }
 }
 
@@ -140,16 +122,16 @@ pub async fn serve_incoming<IO>(
         hub,
         own,
         security,
-        wrong_secret_log: LogThrottle::default(),
-        wrong_cluster_log: LogThrottle::default(),
-        refused_certificate_log: LogThrottle::default(),
+        wrong_secret_log: LogLimit::default(),
+        wrong_cluster_log: LogLimit::default(),
+        refused_certificate_log: LogLimit::default(),
         unauthenticated: Arc::default(),
     });
     let mut incoming = std::pin::pin!(incoming.take_until(supervisor.stopping()));
-    let failure_log = LogThrottle::default();
+    let failure_log = LogLimit::default();
     while let Some(io) = incoming.next().await {
         if let Err(error) = io.map(|io| start_connection(Arc::clone(&service), io, &supervisor)) {
-            if failure_log.should_log() {
+            if failure_log.count(Instant::now()).is_some() {
                 tracing::warn!(%error, "could not accept a connection from a peer");
             }
             tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -177,7 +159,10 @@ where
             }
             Err(error)
                 if CertificateRefused::find(&error).is_some()
-                    && service.refused_certificate_log.should_log() =>
+                    && service
+                        .refused_certificate_log
+                        .count(Instant::now())
+                        .is_some() =>
             {
                 tracing::warn!(%from, %error, "TLS handshake of a peer failed");
             }
@@ -293,7 +278,7 @@ fn reporting(
 
 impl PeerService {
     fn log_wrong_secret(&self, from: RemoteAddress) {
-        if self.wrong_secret_log.should_log() {
+        if self.wrong_secret_log.count(Instant::now()).is_some() {
             tracing::warn!(
                 %from,
                 "a peer without the shared secret was refused: if it belongs to this cluster, give it the same leveret.cluster.secret"
@@ -316,7 +301,7 @@ impl PeerService {
         let theirs = numeric_header(headers, &CLUSTER).unwrap_or(0);
         if own != 0 && theirs != 0 && own != theirs {
             let node = numeric_header(headers, &NODE).unwrap_or(0);
-            if self.wrong_cluster_log.should_log() {
+            if self.wrong_cluster_log.count(Instant::now()).is_some() {
                 let (theirs, own) = (format_args!("{theirs:016x}"), format_args!("{own:016x}"));
                 tracing::warn!(node, %theirs, %own, %from, "a node of another cluster was refused");
             }

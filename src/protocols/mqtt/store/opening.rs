@@ -1,10 +1,12 @@
 //! Creates a vhost's shards when it first needs them. The topology's leader prepares and opens them, and a new leader starts again.
 //! Clients wait meanwhile, and stay connected.
 
+use std::time::Duration;
+
 use futures_util::future::{join_all, try_join_all};
-use tokio::time::timeout;
 
 use leveret_base::BrokerError;
+use leveret_core::{LeaderRounds, NextRound};
 use leveret_topology::{MqttCommand, MqttShards, Principal};
 
 use super::{CHECK_INTERVAL, with_store_timeout};
@@ -70,8 +72,12 @@ impl MqttServer {
     /// Runs until the node stops.
     pub(super) async fn open_shards(&self) {
         let topology = self.broker.topology();
-        let mut progress = topology.changes();
+        let (mut rounds, mut next) = (
+            LeaderRounds::new(&self.broker.cluster, Duration::ZERO),
+            NextRound::OnChange,
+        );
         loop {
+            rounds.wait_for(next).await;
             let vhosts: Vec<String> = topology.read(|topology| {
                 topology
                     .mqtt()
@@ -80,21 +86,20 @@ impl MqttServer {
                     .map(str::to_owned)
                     .collect()
             });
-            if self.broker.leads_topology() {
-                for (vhost, result) in vhosts
-                    .iter()
-                    .zip(join_all(vhosts.iter().map(|vhost| self.open_vhost(vhost))).await)
-                {
-                    if let Err(error) = result {
-                        tracing::warn!(
-                            vhost,
-                            "failed to prepare a vhost for MQTT; it will be retried: {}",
-                            error.text
-                        );
-                    }
+            next = NextRound::OnChange;
+            for (vhost, result) in vhosts
+                .iter()
+                .zip(join_all(vhosts.iter().map(|vhost| self.open_vhost(vhost))).await)
+            {
+                if let Err(error) = result {
+                    next = NextRound::After(CHECK_INTERVAL);
+                    tracing::warn!(
+                        vhost,
+                        "failed to prepare a vhost for MQTT; it will be retried: {}",
+                        error.text
+                    );
                 }
             }
-            drop(timeout(CHECK_INTERVAL, progress.changed()).await);
         }
     }
 

@@ -20,7 +20,7 @@ use leveret_topology::{EVENT_EXCHANGE, Principal, format_erlang_term};
 
 use crate::node::Broker;
 use crate::node::access::login::LoginError;
-use crate::observe::log_limit::LogLimit;
+use leveret_runtime::LogLimit;
 
 const PENDING_MAX: usize = 10_000;
 

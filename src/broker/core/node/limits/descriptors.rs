@@ -13,8 +13,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::Instant;
 
 use crate::node::Broker;
-use crate::observe::log_limit::LogLimit;
 use crate::observe::stats::ListenerKind;
+use leveret_runtime::LogLimit;
 
 /// The soft limit is not raised beyond this, which is Linux's default ceiling. Some systems report an infinite hard limit.
 /// macOS may refuse more than its `OPEN_MAX`.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::run::leading::{LeaderRounds, NextRound};
 use leveret_base::SetId;
 use leveret_topology::{MembersCommand, SetRecord, TopologyCommand, TopologyReply};
 
@@ -20,20 +21,21 @@ const PLAN_INTERVAL: Duration = Duration::from_millis(500);
 /// Changes the records as the planner decides, until the node stops.
 pub async fn change_records(controller: Arc<Controller>) {
     let cluster = &controller.cluster;
-    let mut damping = None;
+    let (mut rounds, mut damping) = (LeaderRounds::new(cluster, Duration::ZERO), None);
     loop {
-        match (cluster.topology_group().is_leader(), &mut damping) {
-            (true, Some(damping)) => controller.apply_plan(damping).await,
+        match (
+            rounds.wait_for(NextRound::After(PLAN_INTERVAL)).await,
+            &mut damping,
+        ) {
+            (false, Some(damping)) => controller.apply_plan(damping).await,
             // A new leader has heard from no node yet.
-            (true, None) => {
+            _ => {
                 damping = Some(PlanHistory::new(
                     cluster.options().balance.window,
                     Instant::now(),
                 ))
             }
-            (false, _) => damping = None,
         }
-        tokio::time::sleep(PLAN_INTERVAL).await;
     }
 }
 

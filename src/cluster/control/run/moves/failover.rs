@@ -17,6 +17,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::place::with_active;
+use crate::run::leading::{LeaderRounds, NextRound};
 use crate::run::moves::Mover;
 use crate::run::rules::UNREACHABLE_AFTER;
 use crate::run::rules::{MoveError, QueueRules, STEP_TIMEOUT};
@@ -30,9 +31,10 @@ const CONCURRENT_MAX: Limit<usize> = Limit::new(512, 1);
 /// Handles the sets without a quorum while this node is the controller, until the node stops.
 pub(super) async fn run(mover: &Mover) {
     let mark_sets = async {
+        let mut rounds = LeaderRounds::new(&mover.cluster, Duration::ZERO);
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            if mover.cluster.topology_group().is_leader() {
+            // A new leader has heard from no node yet.
+            if !rounds.wait_for(NextRound::After(CHECK_INTERVAL)).await {
                 mover.mark_sets().await;
                 mover.unmark_removed_sets().await;
             }

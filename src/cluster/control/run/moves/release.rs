@@ -15,10 +15,12 @@ use tokio::time::Instant;
 
 use super::length_limit::PartitionSizes;
 use super::{CHECK_INTERVAL, QueueSnapshot};
+use crate::run::leading::{LeaderRounds, NextRound};
 use crate::run::moves::Mover;
 use crate::run::rules::MoveError;
 use leveret_base::{HashMap, QueueId, SetId};
 use leveret_queue::set::{PartChange, PartSurvey, SetMachine};
+use leveret_runtime::Backoff;
 use leveret_topology::FailoverMode;
 
 const LEASES_WAIT: Duration = Duration::from_secs(5);
@@ -48,40 +50,45 @@ pub(super) async fn run(mover: &Arc<Mover>) {
     let cluster = &mover.cluster;
     // Each queue's task, and the placement version when it started.
     let mut tasks: HashMap<QueueId, (u64, JoinHandle<Option<()>>)> = HashMap::default();
-    let mut changes = cluster.topology().changes();
+    let (mut rounds, mut next) = (
+        LeaderRounds::new(cluster, Duration::ZERO),
+        NextRound::OnChange,
+    );
     loop {
-        let coordinates = cluster.topology_group().is_leader();
+        let is_new_leader = rounds.wait_for(next).await;
         let version = cluster.topology().parts_version();
         tasks.retain(|_, (started, task)| {
-            !task.is_finished() || (coordinates && *started == version)
+            !task.is_finished() || (!is_new_leader && *started == version)
         });
-        if coordinates {
-            let moving: Vec<QueueId> = cluster.topology().read(|topology| {
-                topology
-                    .queue_table()
-                    .partitioned()
-                    .filter(|record| record.may_need_holds())
-                    .map(|record| record.id)
-                    .collect()
+        let moving: Vec<QueueId> = cluster.topology().read(|topology| {
+            let moving = topology
+                .queue_table()
+                .partitioned()
+                .filter(|record| record.may_need_holds());
+            moving.map(|record| record.id).collect()
+        });
+        // A task that began before the last change may end without having seen it.
+        next = match tasks.is_empty() && moving.is_empty() {
+            true => NextRound::OnChange,
+            false => NextRound::OnChangeOr(CHECK_INTERVAL),
+        };
+        for queue in moving {
+            tasks.entry(queue).or_insert_with(|| {
+                let task = release_all(Arc::clone(mover), queue);
+                (
+                    version,
+                    cluster.supervisor().spawn_cancellable("queue move", task),
+                )
             });
-            for queue in moving {
-                tasks.entry(queue).or_insert_with(|| {
-                    let task = release_all(Arc::clone(mover), queue);
-                    (
-                        version,
-                        cluster.supervisor().spawn_cancellable("queue move", task),
-                    )
-                });
-            }
         }
-        drop(tokio::time::timeout(CHECK_INTERVAL, changes.changed()).await);
     }
 }
 
 /// Runs until no partition of the queue is held, or this node no longer leads the topology.
 async fn release_all(mover: Arc<Mover>, queue: QueueId) {
     let cluster = &mover.cluster;
-    let (mut pause, mut progress) = (POLL_MIN, ReleaseProgress::default());
+    let (mut backoff, mut progress) =
+        (Backoff::new(POLL_MIN, POLL_MAX), ReleaseProgress::default());
     while cluster.topology_group().is_leader() {
         match mover.release_next(queue, &mut progress).await {
             Ok(true) | Err(MoveError::Deleted) => return,
@@ -100,8 +107,7 @@ async fn release_all(mover: Arc<Mover>, queue: QueueId) {
                 tracing::debug!(%queue, %error, "a step of a queue move failed and is retried")
             }
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(POLL_MAX);
+        backoff.sleep().await;
     }
 }
 

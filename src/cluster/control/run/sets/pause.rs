@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use leveret_base::{QueueId, SetId};
 use leveret_queue::set::{Command, PauseState, Reply};
+use leveret_runtime::Backoff;
 use leveret_topology::{PauseQueue, TopologyCommand, TopologyReply};
 
 use crate::run::sets::Cluster;
@@ -65,13 +66,12 @@ impl Cluster {
 
     /// Waits until a partition has `state` or a newer one, or no longer exists. Returns `None` if the broker set cannot be reached.
     async fn await_pause(&self, set: SetId, queue: QueueId, state: PauseState) -> Option<()> {
-        let (handle, mut interval) = (self.set(set)?, POLL_MIN);
+        let (handle, mut backoff) = (self.set(set)?, Backoff::new(POLL_MIN, POLL_MAX));
         loop {
             match handle.request(&Command::InspectPart { queue }).await.ok()? {
-                Reply::Part(status) if status.pause < state => tokio::time::sleep(interval).await,
+                Reply::Part(status) if status.pause < state => backoff.sleep().await,
                 _ => return Some(()),
             }
-            interval = (interval * 2).min(POLL_MAX);
         }
     }
 }
