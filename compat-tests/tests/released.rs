@@ -368,7 +368,7 @@ async fn consume_mixed(channel: lapin::Channel, queue: &str) {
     channel.close(200, "".into()).await.unwrap();
 }
 
-/// Puts the commands of many features into the logs, which `src/cluster/control/run/recorded_test.rs` applies again.
+/// Puts the commands of many features into the logs, which `src/cluster/control/recorded_test.rs` applies again.
 async fn exercise(broker: &Broker) {
     api(broker, "PUT", "/api/feature-flags/all/enable", &json!({}));
     let connection = connect(broker.url()).await;

@@ -37,17 +37,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use leveret_amqp::AMQPValue;
-use leveret_cluster::{BalanceOptions, FailureTimeouts};
+use leveret_amqp091::AmqpSettings;
+use leveret_amqp091::SessionConfig;
+use leveret_control::{BalanceOptions, FailureTimeouts};
 use leveret_core::alarm::total_memory_bytes;
 use leveret_core::{AccessConfig, ObjectLimits};
+use leveret_http_queues::{Declarations, QueuesOptions};
 use leveret_management::api::ConfiguredAccessKey;
 use leveret_management::{ApiOptions, MetricsOptions};
 use leveret_net::socket::SocketOptions;
 use leveret_net::tls::{NameFrom, TlsOptions};
 use leveret_pubsub::push::{AddressGuard, MailOptions, SmsOptions};
-use leveret_session::AmqpSettings;
-use leveret_session::SessionConfig;
-use leveret_sqs::{Declarations, QueuesOptions};
 use leveret_topology::QueueDefaults;
 use leveret_trace::CollectorEndpoint;
 
@@ -231,7 +231,7 @@ pub struct Config {
     /// The bucket for tiered storage. Default none.
     pub bucket: Option<leveret_bucket::BucketSettings>,
     /// The other settings of tiered storage.
-    pub tier: leveret_cluster::TierOptions,
+    pub tier: leveret_control::TierOptions,
     /// Least severe line logged. Default info.
     pub log_level: LogLevel,
     /// Log levels per category (`connection`, `channel`, `queue`…). Default none.
@@ -428,7 +428,7 @@ impl Default for Config {
             cluster: cluster::ClusterConfig::default(),
             balance: BalanceOptions::default(),
             bucket: None,
-            tier: leveret_cluster::TierOptions::default(),
+            tier: leveret_control::TierOptions::default(),
             log_level: LogLevel::Info,
             log_categories: Vec::new(),
             log_format: LogFormat::Plain,

@@ -22,11 +22,11 @@ pub use leveret_shovel as shovel;
 
 /// Internal: the broker core and its listeners.
 pub mod broker {
+    #[cfg(feature = "sim")]
+    pub use leveret_amqp091::pipe;
+    pub use leveret_amqp091::{AmqpServer, AmqpSettings};
     pub use leveret_core::*;
     pub use leveret_net::tls;
-    #[cfg(feature = "sim")]
-    pub use leveret_session::pipe;
-    pub use leveret_session::{AmqpServer, AmqpSettings};
 
     /// The socket options of a listener.
     pub mod listener {
@@ -37,8 +37,8 @@ pub mod broker {
 /// Internal: the management API and the HTTP front ends.
 pub mod http {
     pub use leveret_http::{ClientAddress, TimeLimits, WebListener};
+    pub use leveret_http_queues::{QueueApi, QueuesOptions};
     pub use leveret_management::*;
-    pub use leveret_sqs::{QueueApi, QueuesOptions};
 }
 
 /// Internal: the replicated state machines.
@@ -55,7 +55,7 @@ pub mod model {
 
 /// Internal: replicas, inter-node RPC and the controller.
 pub mod cluster {
-    pub use leveret_cluster::*;
+    pub use leveret_control::*;
 }
 
 /// Internal: delivery to the endpoints of subscriptions.
@@ -65,7 +65,7 @@ pub mod push {
 
 /// Internal: the state machine of an AMQP 0-9-1 connection.
 pub mod session {
-    pub use leveret_session::*;
+    pub use leveret_amqp091::*;
 }
 
 /// Internal: the message trace.

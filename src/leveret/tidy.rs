@@ -33,10 +33,10 @@ const MODULE_LAYERS: [(&str, &str, &str); 4] = [
         "context message_count delays queue_index header work stream shard consume publish part pages sections test",
     ),
     (
-        "cluster/control/run/",
-        "crate::run",
+        "cluster/control/",
+        "crate",
         "options rules health neighbours load planner sets leading voter_changes deleted_queues elections expiry load_reports runners \
-         membership reconcile moves level controller balance queue_repair set_recovery backup control start",
+         membership reconcile moves level controller balance queue_repair set_recovery backup requests start",
     ),
 ];
 
@@ -147,6 +147,11 @@ fn crates_depend_only_on_their_own_directory_and_lower_layers() {
         )
     };
     for (name, path) in &crates {
+        assert_eq!(
+            name.strip_prefix("leveret-"),
+            path.rsplit('/').next(),
+            "a crate has the name of its directory"
+        );
         let manifest = fs::read_to_string(root.join("src").join(path).join("Cargo.toml")).unwrap();
         let keys = manifest
             .lines()

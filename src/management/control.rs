@@ -35,8 +35,8 @@ pub use leveret_api_types::control::Phase;
 use leveret_api_types::control::{
     AuthenticateRequest, ClusterCommandOutput, ErrorBody, ForgetRequest, NodeStatus,
 };
-use leveret_cluster::peer;
-use leveret_cluster::peer::control::{PeerRequest, PeerResponse};
+use leveret_control::peer;
+use leveret_control::peer::control::{PeerRequest, PeerResponse};
 use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_http::web::client_presence;
 use leveret_runtime::Supervisor;

@@ -7,12 +7,12 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use leveret_base::{ChannelId, ConsumerId};
-use leveret_fuzz::assert_bounded;
-use leveret_session::{
+use leveret_amqp091::{
     ChannelAnswer, ChannelRequest, ConnectionAnswer, Lease, OutgoingMessage, Request, Session,
     SessionConfig,
 };
+use leveret_base::{ChannelId, ConsumerId};
+use leveret_fuzz::assert_bounded;
 use leveret_transport::ProtocolSession;
 use libfuzzer_sys::fuzz_target;
 

@@ -1,9 +1,65 @@
 //! The cluster layer: membership, the placement of replicas and queues, and the controller. [`Cluster`] is one node's view of it.
 //!
 //! The types of the data path are re-exported from `leveret_replication`. Client sockets, sessions and AMQP are in the layers above.
+//!
+//! Its modules are layers. Each may use only those above it in this table, and `tidy.rs` checks that.
+//!
+//! | Layer | Job |
+//! | --- | --- |
+//! | `options`, `rules` | Settings, thresholds and pure rules |
+//! | `health` | The pure view of who is gone or sick |
+//! | `neighbours`, `load` | What a node observes: who is reachable, and how busy |
+//! | `planner` | Computes where replicas and leaders belong |
+//! | `sets` | [`Cluster`]: a node's sets with their tiered storage, and its copy of the topology |
+//! | `leading` | Paces the tasks of the topology's leader |
+//! | `voter_changes`, `deleted_queues`, `elections`, `expiry`, `load_reports`, `runners` | Small tasks of every node |
+//! | `membership` | Adds nodes, and changes their states |
+//! | `reconcile` | Makes this node's replicas match the records |
+//! | `moves` | Moves queues |
+//! | `level` | Raises the feature level |
+//! | `controller` | Changes the records as the planner decides |
+//! | `balance` | Decides which queues move |
+//! | `queue_repair` | Makes the sets' queues match the topology |
+//! | `set_recovery` | Recovers a set that has permanently lost its quorum |
+//! | `backup` | Writes and restores backups |
+//! | `requests` | Passes the requests of peers and operators to these |
+//! | `start` | Starts them all |
 
-mod run;
+mod backup;
+mod balance;
+mod controller;
+mod deleted_queues;
+mod elections;
+mod expiry;
+mod health;
+mod leading;
+mod level;
+mod load;
+mod load_reports;
+mod membership;
+mod moves;
+mod neighbours;
+mod options;
+mod planner;
+mod queue_repair;
+mod reconcile;
+#[cfg(test)]
+mod recorded_test;
+mod requests;
+mod rules;
+mod runners;
+mod set_recovery;
+mod sets;
+mod start;
+mod voter_changes;
 
+pub use backup::restore::{RestoreError, Restored, restore, restore_to_bucket, restore_with};
+pub use backup::uploads::RestoreUploads;
+pub use backup::{BACKUP_END, BackupWriter};
+pub use elections::format_sets;
+pub use health::ClusterHealth;
+pub use leading::{LeaderRounds, NextRound};
+pub use level::{FeatureLevels, LevelError};
 pub use leveret_replication::clock::LeaderClock;
 pub use leveret_replication::latency::Latency;
 pub use leveret_replication::load_report::{ClusterLoad, Decision, NodeResources, SetLoad};
@@ -17,45 +73,36 @@ pub use leveret_replication::replica::{SetEffects, SetReplica};
 pub use leveret_replication::rescue::PageRescue;
 pub use leveret_replication::set_handle::{PendingReply, ReadError, SetHandle};
 pub use leveret_replication::topology_replica::SharedTopology;
-pub use run::backup::restore::{RestoreError, Restored, restore, restore_to_bucket, restore_with};
-pub use run::backup::uploads::RestoreUploads;
-pub use run::backup::{BACKUP_END, BackupWriter};
-pub use run::control::status::{listed_queues_in, part_state_name, unescape_status_field};
-pub use run::elections::format_sets;
-pub use run::health::ClusterHealth;
-pub use run::leading::{LeaderRounds, NextRound};
-pub use run::level::{FeatureLevels, LevelError};
-pub use run::load::LoadMonitor;
-pub use run::membership::formation::{
+pub use load::LoadMonitor;
+pub use membership::formation::{
     Candidate, FormationError, Membership, form_or_join, initial_formation, single_node_cluster,
 };
-pub use run::membership::lone::{ClusterSearch, find_member, was_unused};
-pub use run::membership::noted_peers::{has_noted_peers, note_peers};
-pub use run::membership::rejoin::{
-    JoinRequest, MembershipError, fetch_formation, leave, request_join,
-};
-pub use run::membership::startup::{
+pub use membership::lone::{ClusterSearch, find_member, was_unused};
+pub use membership::noted_peers::{has_noted_peers, note_peers};
+pub use membership::rejoin::{JoinRequest, MembershipError, fetch_formation, leave, request_join};
+pub use membership::startup::{
     KnownToPeers, StartPlan, find_older_member, known_to_peers, mark_all_stale, prepare_start,
 };
-pub use run::membership::unannounced::{last_announced, note_unannounced};
-pub use run::options::ClusterOptions;
-pub use run::options::FailureTimeouts;
-pub use run::options::TierOptions;
-pub use run::options::UpgradeOptions;
-pub use run::options::{BalanceMode, BalanceOptions};
-pub use run::runners::RunnerAssignments;
-pub use run::sets::conditions::{QueueScheduling, SetCondition, SetState};
-pub use run::sets::health::ServiceProblem;
-pub use run::sets::keys::DecryptedAccessKey;
-pub use run::sets::lifecycle::{LeaveReason, Lifecycle};
-pub use run::sets::pause::PauseError;
-pub use run::sets::records::MembershipStatus;
-pub use run::sets::report::{MemberProgress, ReplicaReport};
-pub use run::sets::stats::{NodeResponse, StatsService};
-pub use run::sets::tier::TierService;
-pub use run::sets::topology_lease::{LeaseStatus, TopologyLease};
-pub use run::sets::{Cluster, StartError};
-pub use run::start::start;
+pub use membership::unannounced::{last_announced, note_unannounced};
+pub use options::ClusterOptions;
+pub use options::FailureTimeouts;
+pub use options::TierOptions;
+pub use options::UpgradeOptions;
+pub use options::{BalanceMode, BalanceOptions};
+pub use requests::status::{listed_queues_in, part_state_name, unescape_status_field};
+pub use runners::RunnerAssignments;
+pub use sets::conditions::{QueueScheduling, SetCondition, SetState};
+pub use sets::health::ServiceProblem;
+pub use sets::keys::DecryptedAccessKey;
+pub use sets::lifecycle::{LeaveReason, Lifecycle};
+pub use sets::pause::PauseError;
+pub use sets::records::MembershipStatus;
+pub use sets::report::{MemberProgress, ReplicaReport};
+pub use sets::stats::{NodeResponse, StatsService};
+pub use sets::tier::TierService;
+pub use sets::topology_lease::{LeaseStatus, TopologyLease};
+pub use sets::{Cluster, StartError};
+pub use start::start;
 
 /// A replica's Raft group and its metrics, re-exported for the layers that report them.
 pub use leveret_raft::{Group, GroupMetrics, TransferProgress};

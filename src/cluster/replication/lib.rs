@@ -2,7 +2,7 @@
 //!
 //! A connection appends commands to an [`outbox`], and the [`proposer`] sends them to the broker set's leader. A [`replica`] applies them
 //! and posts the results to each connection's [`mailbox`]. If this node has no replica, [`remote`] reads the results from another node's
-//! [`ring`]. [`peer`] is the inter-node RPC. `leveret_cluster` decides where the replicas are.
+//! [`ring`]. [`peer`] is the inter-node RPC. `leveret_control` decides where the replicas are.
 
 pub mod clock;
 #[cfg(test)]

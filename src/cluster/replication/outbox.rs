@@ -73,7 +73,7 @@ pub struct Outbox<R> {
     in_flight: AtomicUsize,
     resend: AtomicBool,
     /// The number of presence lapses that have been checked with the broker set, and the number for which a check is in progress. See
-    /// `leveret_cluster::run::presence`.
+    /// `leveret_control::presence`.
     lapses: AtomicU64,
     lapses_checking: AtomicU64,
     /// Notified when commands are pending, a batch was applied, or leadership changed.

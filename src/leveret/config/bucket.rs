@@ -3,7 +3,7 @@
 use super::draft::InvalidKey;
 use super::environment::Env;
 use leveret_bucket::{BucketCredentials, BucketEncryption, BucketSettings, is_plain_url};
-use leveret_cluster::TierOptions;
+use leveret_control::TierOptions;
 
 /// The settings, as read so far.
 #[derive(Default, PartialEq)]

@@ -479,7 +479,7 @@ async fn a_replica_does_not_call_a_message_gone_that_it_has_yet_to_apply() {
     let later = leveret_base::PositionRun::single(leveret_base::Position::new(1 << 30, 0));
     let read = handle.load_from_this_node(&[later]).await;
     assert!(
-        matches!(read, Err(leveret_cluster::ReadError::Behind)),
+        matches!(read, Err(leveret_control::ReadError::Behind)),
         "{read:?}"
     );
     node.stop().await;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::NodeError;
 use crate::config::Config;
 use leveret_core::Broker;
+use leveret_http_queues::QueueApi;
 use leveret_management::api::{self, Api};
-use leveret_sqs::QueueApi;
 
 const KEY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_PAUSE: Duration = Duration::from_secs(2);

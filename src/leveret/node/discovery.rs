@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::NodeError;
 use crate::config::cluster::ClusterConfig;
-use leveret_cluster::peer::{PeerHub, PeerLinks};
-use leveret_cluster::{
+use leveret_control::peer::{PeerHub, PeerLinks};
+use leveret_control::{
     Candidate, FormationError, Membership, find_member, form_or_join, single_node_cluster,
 };
 use leveret_runtime::Supervisor;

@@ -8,8 +8,8 @@ use super::identity::StoredIdentity;
 use super::store::{group_options, seed};
 use super::{NodeError, discovery, io_error};
 use crate::config::Config;
-use leveret_cluster::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, StartupStage};
-use leveret_cluster::{ClusterOptions, JoinRequest, UpgradeOptions};
+use leveret_control::peer::{self, OwnIdentity, PeerHub, PeerLinks, PeerSecurity, StartupStage};
+use leveret_control::{ClusterOptions, JoinRequest, UpgradeOptions};
 use leveret_management::control::ControlSocket;
 use leveret_runtime::Supervisor;
 

@@ -27,8 +27,8 @@ use bytes::BufMut;
 use leveret_base::coding::Stored;
 use leveret_base::coding::{Reader, Truncated};
 use leveret_base::{ClusterLevel, HashMap, NodeId, PipeId, SetId};
-use leveret_cluster::Membership;
-use leveret_cluster::peer::PeerLinks;
+use leveret_control::Membership;
+use leveret_control::peer::PeerLinks;
 use leveret_log::{Disk, DiskReserve, OsDisk, RESERVE_FILE, ReservedDisk, directory};
 use leveret_management::control::SOCKET;
 use leveret_topology::Formation;
@@ -198,7 +198,7 @@ impl StoredIdentity {
         let identity = Self {
             data_dir: Arc::clone(data_dir),
             incarnation: last.incarnation + 1,
-            announced: leveret_cluster::last_announced(&OsDisk, &data_dir.dir, last.incarnation),
+            announced: leveret_control::last_announced(&OsDisk, &data_dir.dir, last.incarnation),
             token: last.token,
             membership: last.membership,
             level: last.level,
@@ -263,7 +263,7 @@ impl StoredIdentity {
         };
         let disk = ReservedDisk(Arc::clone(reserve));
         let plan =
-            leveret_cluster::prepare_start(&disk, dir, links, membership, self.incarnation - 1)
+            leveret_control::prepare_start(&disk, dir, links, membership, self.incarnation - 1)
                 .await
                 .map_err(io_error(dir))?;
         (self.incarnation, self.announced) = (plan.incarnation, plan.announced);
@@ -276,7 +276,7 @@ impl StoredIdentity {
     /// [`IdentityError::Io`].
     pub fn mark_outdated(&mut self, missed: u64) -> Result<(), IdentityError> {
         let DataDirectory { dir, reserve, .. } = &*self.data_dir;
-        leveret_cluster::mark_all_stale(&ReservedDisk(Arc::clone(reserve)), dir)
+        leveret_control::mark_all_stale(&ReservedDisk(Arc::clone(reserve)), dir)
             .map_err(io_error(dir))?;
         (self.incarnation, self.announced) = (self.incarnation.max(missed + 1), missed);
         self.note_unannounced()?;
@@ -311,7 +311,7 @@ impl StoredIdentity {
     pub fn note_unannounced(&self) -> Result<(), IdentityError> {
         let DataDirectory { dir, reserve, .. } = &*self.data_dir;
         let disk = ReservedDisk(Arc::clone(reserve));
-        leveret_cluster::note_unannounced(&disk, dir, self.incarnation, self.announced)
+        leveret_control::note_unannounced(&disk, dir, self.incarnation, self.announced)
             .map_err(|error| io_error(dir)(io::Error::other(error)))
     }
 
@@ -362,7 +362,7 @@ impl StoredIdentity {
 #[must_use]
 pub fn is_in_use(dir: &Path) -> bool {
     let is_unused = |meta: Meta| {
-        meta.membership.is_none() || leveret_cluster::was_unused(dir, meta.token, meta.incarnation)
+        meta.membership.is_none() || leveret_control::was_unused(dir, meta.token, meta.incarnation)
     };
     fs::read(dir.join("node.meta")).is_ok_and(|bytes| !decode(&bytes).is_some_and(is_unused))
 }

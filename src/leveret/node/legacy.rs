@@ -1,7 +1,7 @@
 //! Decides whether a node may convert the data of a release before 0.5.0. The conversion is `FeatureLevels::raise_to_served_level`.
 
-use leveret_cluster::peer::PeerLinks;
-use leveret_cluster::{Membership, find_older_member};
+use leveret_control::peer::PeerLinks;
+use leveret_control::{Membership, find_older_member};
 use leveret_log::OsDisk;
 
 use crate::config::Config;

@@ -13,12 +13,12 @@ use super::waiting::WaitingListener;
 use crate::config::Config;
 use leveret_core::{Broker, ListenerKind, raise_descriptor_limit};
 use leveret_http::WebListener;
+use leveret_http_queues::QueueApi;
 use leveret_management::api::{self, Api, Listener};
 use leveret_management::{MetricsState, serve};
 use leveret_net::socket::{self, ReservedPort, SocketOptions};
 use leveret_net::tls::{TlsError, TlsOptions, TlsServer};
 use leveret_runtime::Supervisor;
-use leveret_sqs::QueueApi;
 use leveret_transport::{ConnectionHandler, ListenerOptions, accept};
 
 use super::NodeError;

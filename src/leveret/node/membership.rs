@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::identity::{DataDirectory, StoredIdentity};
 use super::{NodeError, Running, io_error, peer_security};
 use crate::config::Config;
-use leveret_cluster::peer::PeerLinks;
-use leveret_cluster::{self as cluster, JoinRequest, MembershipError, MembershipStatus};
+use leveret_control::peer::PeerLinks;
+use leveret_control::{self as cluster, JoinRequest, MembershipError, MembershipStatus};
 
 /// Opens the node's identity, and returns whether the directory holds no client's data. It first discards the node's cluster if a request
 /// to join another is pending, or if the directory is unused and the configuration names other nodes.

@@ -47,20 +47,20 @@ use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::Config;
-use leveret_cluster::peer::PeerHub;
-use leveret_cluster::{
+use leveret_amqp091::AmqpServer;
+use leveret_control::peer::PeerHub;
+use leveret_control::{
     Cluster, ClusterSearch, FormationError, LeaveReason, MembershipStatus, StartError,
 };
 use leveret_core::{self as broker, Broker, NodeOptions, Stats, alarm};
+use leveret_http_queues::QueueApi;
 use leveret_management::MetricsState;
 use leveret_management::api::{self, Api};
 use leveret_management::control::{ControlSocket, SOCKET};
 use leveret_net::tls::TlsError;
 use leveret_pubsub::push::{self, TrustedRoots};
 use leveret_runtime::Supervisor;
-use leveret_session::AmqpServer;
 use leveret_shovel::{self as shovel, Shovels};
-use leveret_sqs::QueueApi;
 use leveret_trace::{self as trace};
 
 pub use about::about;
@@ -128,7 +128,7 @@ pub enum NodeError {
     },
     /// A configured queue or topic could not be created.
     #[error(transparent)]
-    Declaration(#[from] leveret_sqs::DeclarationError),
+    Declaration(#[from] leveret_http_queues::DeclarationError),
     /// An inter-node certificate or key cannot be read.
     #[error("{path}: {error}")]
     PeerTls {
@@ -208,8 +208,8 @@ impl Running {
         .await?;
         let id = options.membership.formation.cluster;
         let names = names(&config, format!("rabbitmq-cluster-id-{id:016x}"));
-        let started = leveret_cluster::start(options, &core).await;
-        if let Err(leveret_cluster::StartError::Outdated(missed)) = started {
+        let started = leveret_control::start(options, &core).await;
+        if let Err(leveret_control::StartError::Outdated(missed)) = started {
             identity.mark_outdated(missed)?;
         }
         let cluster = started?;
@@ -219,7 +219,7 @@ impl Running {
         );
         core.spawn_cancellable(
             "note peers",
-            leveret_cluster::note_peers(Arc::clone(&cluster)),
+            leveret_control::note_peers(Arc::clone(&cluster)),
         );
         let alarms = Arc::new(alarm::Alarms::default());
         let [memory, disk] = config.watermarks();

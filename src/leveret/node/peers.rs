@@ -8,7 +8,7 @@ use super::NodeError;
 use super::identity::StoredIdentity;
 use super::listeners::bind;
 use crate::config::Config;
-use leveret_cluster::peer::{PeerSecurity, PeerTls};
+use leveret_control::peer::{PeerSecurity, PeerTls};
 use leveret_net::socket::SocketOptions;
 use leveret_net::tls::{InterNodeTls, TlsError};
 
@@ -53,7 +53,7 @@ pub(super) fn open(
     let is_alone = config.cluster.listener.is_none()
         && config.cluster.join.is_none()
         && !membership.is_some_and(|membership| {
-            leveret_cluster::has_noted_peers(&config.data_dir, &membership.formation)
+            leveret_control::has_noted_peers(&config.data_dir, &membership.formation)
         });
     let mut security = peer_security(config)?;
     security.note_level(identity.level);

@@ -140,21 +140,21 @@ const CATEGORIES: [(&str, &str); 6] = [
     ("federation", "leveret_federation"),
     (
         "connection",
-        "leveret_session::server leveret_transport::connection leveret_core::connection::registration \
+        "leveret_amqp091::server leveret_transport::connection leveret_core::connection::registration \
          leveret_core::node::access::login leveret_core::node::access::clients leveret_net::tls",
     ),
     (
         "channel",
-        "leveret_session::channel leveret_core::consume::leases",
+        "leveret_amqp091::channel leveret_core::consume::leases",
     ),
     (
         "queue",
         "leveret_core::definitions::queues leveret_core::forward leveret_core::consume::consumer \
          leveret_core::consume::gets leveret_core::direct::get leveret_core::direct::receive leveret_core::direct::pick \
-         leveret_cluster::run::moves",
+         leveret_control::moves",
     ),
     ("ra", "openraft"),
-    ("prometheus", "leveret_http leveret_management leveret_sqs"),
+    ("prometheus", "leveret_http leveret_management leveret_http_queues"),
 ];
 
 /// The `domain` of each crate in JSON logs, where it is not `leveret.CRATE`. Log pipelines match on these prefixes.
@@ -433,7 +433,7 @@ mod tests {
     fn json_domains_keep_the_prefixes_of_earlier_releases() {
         for (target, expected) in [
             (
-                "leveret_session::server::connection",
+                "leveret_amqp091::server::connection",
                 "leveret.broker.connection",
             ),
             (
@@ -441,8 +441,8 @@ mod tests {
                 "leveret.broker.dead_letter.attempt",
             ),
             ("leveret_core::node::access::login", "leveret.broker.login"),
-            ("leveret_cluster::run::moves", "leveret.cluster.run.moves"),
-            ("leveret_sqs::access", "leveret.http.queues.access"),
+            ("leveret_control::moves", "leveret.cluster.run.moves"),
+            ("leveret_http_queues::access", "leveret.http.queues.access"),
             ("leveret_pubsub::push::drain", "leveret.push.drain"),
             ("leveret::node", "leveret.node"),
             ("audit", "audit"),

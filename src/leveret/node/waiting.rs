@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use leveret_cluster::peer::{PeerHub, StartupStage};
+use leveret_control::peer::{PeerHub, StartupStage};
 use leveret_core::ListenerKind;
 use leveret_net::tls::{self, TlsServer};
 

@@ -9,7 +9,7 @@ use super::{ApiResponse, Context, HandlerResult};
 use leveret_api_types::balance::{
     BalanceReport, Decision, NodeLoad, Partition, PinnedQueue, SetBalance, SetLoad,
 };
-use leveret_cluster::{Cluster, SetState, part_state_name};
+use leveret_control::{Cluster, SetState, part_state_name};
 use leveret_topology::{FailoverMode, QueueRecord};
 
 pub async fn get_report(context: &Context) -> HandlerResult {

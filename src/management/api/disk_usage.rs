@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use leveret_api_types::sets::DiskBytes;
 use leveret_base::{HashMap, SetId};
-use leveret_cluster::SetHandle;
+use leveret_control::SetHandle;
 
 /// A measurement visits every queue of its broker set, so it is reused for this long.
 const MAX_AGE: Duration = Duration::from_secs(1);

@@ -21,7 +21,7 @@ use super::node_query::NodeQuery;
 use super::{Api, ApiResponse, Context, HandlerResult};
 use crate::recent::{RecentBuffer, RecentCursor, RecentItems};
 use leveret_base::{Clock, NodeId, SetId, Timestamp, WallClock};
-use leveret_cluster::format_sets;
+use leveret_control::format_sets;
 use leveret_core::deadline::allow_wait;
 use leveret_topology::PolicyScope;
 

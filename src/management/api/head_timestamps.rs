@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::Api;
 use leveret_amqp::RawProperties;
 use leveret_base::{HashMap, PositionRun, QueueId, SetId};
-use leveret_cluster::SetHandle;
+use leveret_control::SetHandle;
 use leveret_queue::batch;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);

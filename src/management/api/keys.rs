@@ -1,6 +1,6 @@
 //! Access keys: list, create, import and delete. Administrators manage all keys, and other users manage their own.
 //!
-//! A secret is returned only once, in the response to the request that created it. `leveret_cluster` encrypts secrets.
+//! A secret is returned only once, in the response to the request that created it. `leveret_control` encrypts secrets.
 
 use std::sync::Arc;
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use leveret_cluster::LeaseStatus;
+use leveret_control::LeaseStatus;
 
 use super::{Api, ApiError, ApiRequest};
 

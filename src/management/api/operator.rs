@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{Api, certificates};
 use leveret_api_types::control::{ListenerCertificates, MessageSizeBucket};
-use leveret_cluster::peer::control::{PeerRequest, PeerResponse};
+use leveret_control::peer::control::{PeerRequest, PeerResponse};
 
 /// Moving a queue has its own deadlines, which add up to less than this.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(28);

@@ -88,7 +88,7 @@ pub async fn no_op(_: &Context) -> HandlerResult {
 
 /// Streams a backup as a single file.
 pub async fn backup(context: &Context) -> HandlerResult {
-    let backup = leveret_cluster::BackupWriter::new(&context.node().cluster).stream();
+    let backup = leveret_control::BackupWriter::new(&context.node().cluster).stream();
     Ok(ApiResponse::Stream(backup, "leveret.backup"))
 }
 
@@ -237,7 +237,7 @@ pub async fn enable_feature_flag(context: &Context, name: &str) -> HandlerResult
     if level == ClusterLevel::FIRST && !features(context).iter().any(|row| row["name"] == *name) {
         return Err(ApiError::bad_request("unsupported"));
     }
-    let levels = leveret_cluster::FeatureLevels::new(&context.node().cluster);
+    let levels = leveret_control::FeatureLevels::new(&context.node().cluster);
     let result = levels.raise_now(level).await;
     result.map_err(|error| ApiError::bad_request(error.to_string()))?;
     Ok(ApiResponse::NoContent)

@@ -10,7 +10,7 @@ use super::link_uris::{check_local_access, hide_passwords, unmask_uris, uris_of}
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult, json as values, limits, no_effect, put_response};
 use leveret_base::text::mask_uri;
-use leveret_cluster::Cluster;
+use leveret_control::Cluster;
 use leveret_core::deadline::allow_wait;
 use leveret_federation::{POLICY_KEYS, UPSTREAM_SETS, UPSTREAMS, Upstream, set_members};
 use leveret_pubsub::topics::{SUBSCRIPTIONS, Subscription, TOPICS, Topic};

@@ -2,7 +2,7 @@
 
 use super::error::ApiError;
 use super::{ApiResponse, Context, HandlerResult};
-use leveret_cluster::PauseError;
+use leveret_control::PauseError;
 use leveret_topology::{Permission, QueueRecord, Resource};
 
 /// `PUT queues/VHOST/QUEUE/pause`.

@@ -1,7 +1,7 @@
 //! Queue statistics, from this node's state machines or, for remote partitions, from a node that hosts them.
 //!
 //! A state machine is locked for at most [`QUEUES_PER_LOCK`] queues at a time. Each other node gets one request, subject to the timeout in
-//! `leveret_cluster`. A queue with an unreachable partition is shown as down. No request is sent for an unavailable broker set, and the
+//! `leveret_control`. A queue with an unreachable partition is shown as down. No request is sent for an unavailable broker set, and the
 //! counts of a queue that goes on without such a partition are partial.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use super::samples::{LENGTHS, QUEUE, SampledObject, queue_values};
 use super::{Api, Context, peers};
 use leveret_api_types::sets::DiskBytes;
 use leveret_base::{Clock, ConsumerId, NodeId, QueueId, SetId, WallClock};
-use leveret_cluster::Cluster;
+use leveret_control::Cluster;
 use leveret_queue::set::{ConsumerCapacity, QueueCounters, QueueStats};
 use leveret_topology::{QueueKind, QueueRecord};
 

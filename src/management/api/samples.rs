@@ -18,7 +18,7 @@ use super::history::{
 use super::sample_state::{SampleState, watch};
 use super::{Api, coverage};
 use leveret_base::{Clock, HashMap, QueueId, SessionId, SetId, SystemClock};
-use leveret_cluster::SetHandle;
+use leveret_control::SetHandle;
 use leveret_core::{Client, MessageCounter, MessageCounts, Stats, alarm};
 use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_queue::set::{QueueCounters, QueueStats};

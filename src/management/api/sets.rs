@@ -86,7 +86,7 @@ pub async fn set_status(context: &Context) -> HandlerResult {
             members: set.members.clone(),
             leader: Some(set.leader),
             home_zone: set.home_zone.clone(),
-            queues: leveret_cluster::listed_queues_in(topology, set.id),
+            queues: leveret_control::listed_queues_in(topology, set.id),
             is_retiring: topology.members().is_retiring(set.id),
         });
         (names.collect::<BTreeMap<_, _>>(), sets.collect::<Vec<_>>())

@@ -8,7 +8,7 @@ use super::MetricsState;
 use super::text::{FamilyKind, Metric, MetricsWriter, labels};
 use leveret_api_types::sets::DiskBytes;
 use leveret_base::SetId;
-use leveret_cluster::{Group, GroupMetrics, MemberProgress, SetHandle};
+use leveret_control::{Group, GroupMetrics, MemberProgress, SetHandle};
 use leveret_queue::set::SetTotals;
 
 struct Replica {
@@ -191,7 +191,7 @@ pub fn write_leveret_metrics(text: &mut MetricsWriter, state: &MetricsState) {
         FamilyKind::Counter,
         help,
     );
-    text.sample("", leveret_cluster::peer::messages_sent());
+    text.sample("", leveret_control::peer::messages_sent());
 }
 
 /// Writes the disk space of this node's replicas of broker sets.
@@ -378,7 +378,7 @@ fn controller(text: &mut MetricsWriter, state: &MetricsState) {
             .map(|set| {
                 (
                     label(set.id),
-                    leveret_cluster::listed_queues_in(topology, set.id),
+                    leveret_control::listed_queues_in(topology, set.id),
                 )
             })
             .collect();

@@ -2,7 +2,7 @@
 
 use super::MetricsState;
 use super::text::{FamilyKind, MetricsWriter, labels};
-use leveret_cluster::{SetCondition, SetState};
+use leveret_control::{SetCondition, SetState};
 
 /// Writes the scheduling metrics, which are the same on every endpoint that has them.
 pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use leveret_base::ChannelId;
 use leveret_client::{ChannelRequest, PublishRequest, Settlement};
-use leveret_cluster::Outbox;
+use leveret_control::Outbox;
 use leveret_queue::set::Reply;
 use leveret_runtime::BoxedTask;
 

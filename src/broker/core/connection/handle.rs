@@ -9,7 +9,7 @@ use leveret_client::{
     Body, ChannelAnswer, ChannelRequest, Frontend, LinkOptions, PublishRequest, Settlement,
     SourceSequence,
 };
-use leveret_cluster::LeaseStatus;
+use leveret_control::LeaseStatus;
 use leveret_topology::Principal;
 
 use crate::connection::Connection;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use leveret_amqp::value::as_text;
 use leveret_base::{BrokerError, ChannelId};
 use leveret_client::ChannelAnswer;
-use leveret_cluster::PendingReply;
+use leveret_control::PendingReply;
 use leveret_queue::set::Reply;
 use leveret_runtime::BoxedTask;
 use leveret_topology::Principal;

@@ -33,7 +33,7 @@ use tokio::time::Instant;
 
 use leveret_base::{BrokerError, ErrorCause, HashSet, QueueId};
 use leveret_client::{ChannelState, Frontend};
-use leveret_cluster::{Event, LeaseStatus};
+use leveret_control::{Event, LeaseStatus};
 use leveret_topology::Principal;
 
 use crate::consume::Receivers;

@@ -11,7 +11,7 @@ use leveret_base::{BrokerError, ChannelId};
 use leveret_client::{
     ChannelAnswer, ChannelRequest, ConsumeRequest, FailedOperation, PublishRequest, Settlement,
 };
-use leveret_cluster::LeaseStatus;
+use leveret_control::LeaseStatus;
 
 use crate::connection::Connection;
 use crate::connection::definitions::DefinitionRequest;

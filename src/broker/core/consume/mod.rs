@@ -21,7 +21,7 @@ mod replies;
 use leveret_amqp::FieldTable;
 use leveret_base::{ChannelId, ConsumerId, QueueId, SetId};
 use leveret_client::{ChannelAnswer, Lease, SettleOutcome, Settlement};
-use leveret_cluster::{PendingReply, SkippedEntries};
+use leveret_control::{PendingReply, SkippedEntries};
 use leveret_queue::set::{Command, LeaseSettlement, TimedOut};
 
 use crate::node::{Broker, random_name};

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use leveret_base::{BrokerError, ErrorCode};
-use leveret_cluster::{LeaderRounds, NextRound};
+use leveret_control::{LeaderRounds, NextRound};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{
     Principal, QueueRecord, TopologyCommand, UpdateQueue, delayed_queue, delayed_queue_arguments,

@@ -3,7 +3,7 @@
 use futures_util::future::try_join_all;
 
 use leveret_base::{BrokerError, ErrorCode, QueueId, SetId};
-use leveret_cluster::{LeaseStatus, SetHandle, SetUnavailable};
+use leveret_control::{LeaseStatus, SetHandle, SetUnavailable};
 use leveret_queue::set::LateReason;
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{QueueRecord, TopologyCommand};

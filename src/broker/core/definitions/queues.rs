@@ -9,7 +9,7 @@ use ::leveret_trace as trace;
 
 use leveret_base::{BrokerError, ErrorCause, ErrorCode, QueueId};
 use leveret_client::{self as client, ChannelAnswer};
-use leveret_cluster::LeaseStatus;
+use leveret_control::LeaseStatus;
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{
     DeclareQueue, Permission, QueueKind, QueueRecord, Resource, Topology, TopologyCommand,

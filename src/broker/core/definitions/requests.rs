@@ -4,7 +4,7 @@ use futures_util::StreamExt;
 
 use leveret_base::{BrokerError, ErrorCause, ErrorCode, Limit, QueueId};
 use leveret_client::{self as client, ChannelAnswer};
-use leveret_cluster::SetUnavailable;
+use leveret_control::SetUnavailable;
 use leveret_queue::set::Command;
 use leveret_topology::{
     DeclareExchange, QueueRecord, Resource, Topology, TopologyCommand, TopologyReply,

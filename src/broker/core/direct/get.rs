@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use leveret_base::{BrokerError, ErrorCode};
 use leveret_client::{ChannelAnswer, Lease};
-use leveret_cluster::{ReadError, SetHandle};
+use leveret_control::{ReadError, SetHandle};
 use leveret_queue::batch;
 use leveret_queue::set::{Command, Delivery, Outcome, Reply, SendState};
 use leveret_topology::{QueueKind, QueueRecord};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use leveret_base::{BrokerError, ConsumerId, SessionId, SetId};
-use leveret_cluster::SetHandle;
+use leveret_control::SetHandle;
 use leveret_queue::set::Command;
 
 use crate::SettleOutcome;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use leveret_base::{BrokerError, ErrorCode, QueueId, SetId, Timestamp};
-use leveret_cluster::{ReadError, SetHandle};
+use leveret_control::{ReadError, SetHandle};
 use leveret_queue::batch;
 use leveret_queue::batch::Message;
 use leveret_queue::set::{BrowsedRun, Command, MessageState, Reply, Rewind, Rewound};

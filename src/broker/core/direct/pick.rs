@@ -8,7 +8,7 @@ use bytes::Bytes;
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, RawProperties};
 use leveret_base::{BrokerError, ErrorCode, Limit, Position, SetId};
-use leveret_cluster::SetHandle;
+use leveret_control::SetHandle;
 use leveret_queue::batch;
 use leveret_queue::batch::Message;
 use leveret_queue::set::{Command, Delivery, Reply};

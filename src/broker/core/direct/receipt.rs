@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use leveret_base::{BrokerError, ConsumerId};
-use leveret_cluster::{SetHandle, SetUnavailable};
+use leveret_control::{SetHandle, SetUnavailable};
 use leveret_queue::set::{Outcome, Reply};
 use leveret_topology::Permission;
 

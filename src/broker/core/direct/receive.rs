@@ -16,7 +16,7 @@ use leveret_amqp::value::as_int;
 use leveret_base::uuid::uuid_from_bytes;
 use leveret_base::{BrokerError, ErrorCode, Millis, Position, QueueId, SetId, Timestamp};
 use leveret_client::Lease;
-use leveret_cluster::{PendingReply, SetHandle, SetUnavailable};
+use leveret_control::{PendingReply, SetHandle, SetUnavailable};
 use leveret_queue::batch;
 use leveret_queue::set::{
     Command, Delivery, EndedLease, ReceiptClaim, ReceiveOptions, ReceivedRun, Reply,

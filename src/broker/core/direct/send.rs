@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, ChannelId, ErrorCode, SetId};
 use leveret_client::{LinkOptions, SourceSequence};
-use leveret_cluster::{Event, LeaseStatus};
+use leveret_control::{Event, LeaseStatus};
 use leveret_queue::set::{KeyRole, OriginalPublish};
 
 use crate::direct::{DirectClient, PublishFailure};

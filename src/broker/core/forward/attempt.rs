@@ -14,7 +14,7 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use leveret_base::{Feature, Limit, QueueId, SetId, SourceSequence};
-use leveret_cluster::SetHandle;
+use leveret_control::SetHandle;
 use leveret_queue::batch::PublishOptions;
 use leveret_queue::set::{
     Command, DeadLetter, DiscardReason, ForwardReport, ForwardResult, ForwardedPublish, Forwarding,

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use leveret_amqp::value::as_int;
 use leveret_base::{Feature, QueueId, Timestamp};
-use leveret_cluster::SetHandle;
+use leveret_control::SetHandle;
 use leveret_queue::set::DeathReason;
 use leveret_topology::{DeadLetterTarget, QueueRecord};
 

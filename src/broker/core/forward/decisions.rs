@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use leveret_base::{Limit, SetId};
-use leveret_cluster::SetHandle;
+use leveret_control::SetHandle;
 use leveret_queue::set::{Command, Reply, Resolution, TransactionId};
 
 use super::leaders::{ask, is_removed, led_sets};

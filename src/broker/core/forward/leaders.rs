@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use leveret_base::{Feature, SetId};
-use leveret_cluster::SetHandle;
+use leveret_control::SetHandle;
 use leveret_queue::set::{Command, Reply};
 
 use crate::node::Broker;

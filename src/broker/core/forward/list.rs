@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use leveret_base::{Feature, Limit, PositionRun, QueueId, SetId};
-use leveret_cluster::{LeaseStatus, SetHandle};
+use leveret_control::{LeaseStatus, SetHandle};
 use leveret_queue::set::{Command, DeadLetter, ForwardResult, OutgoingBatch, OutgoingList};
 use leveret_runtime::Backoff;
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use leveret_base::{Limit, PositionRun, QueueId, SetId};
-use leveret_cluster::{ReadError, SetHandle};
+use leveret_control::{ReadError, SetHandle};
 use leveret_queue::batch::{self, Message, PublishOptions};
 use leveret_queue::set::{
     DeadLetter, DiscardReason, OutgoingBatch, OutgoingList, TargetLists, TargetName,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use leveret_base::{ChannelId, QueueId, SetId};
-use leveret_cluster::{Mailbox, Pushed, SetHandle};
+use leveret_control::{Mailbox, Pushed, SetHandle};
 use leveret_queue::batch::{MessageParts, PublishOptions};
 use leveret_queue::set::{Command, ForwardedPublish, PublishIdentity};
 use leveret_topology::Topology;

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use leveret_base::{Limit, Millis, QueueId, SetId};
-use leveret_cluster::SetHandle;
+use leveret_control::SetHandle;
 use leveret_queue::set::{Command, FinishedSources, Reply, UnfinishedSources, queue_of_source};
 use leveret_topology::Topology;
 

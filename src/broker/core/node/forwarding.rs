@@ -9,7 +9,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use leveret_base::{Limit, PipeId, QueueId, SetId};
-use leveret_cluster::SetHandle;
+use leveret_control::SetHandle;
 use leveret_queue::set::{OutgoingList, TransactionId};
 
 use crate::node::Broker;

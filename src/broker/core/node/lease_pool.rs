@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 
 use leveret_base::limits::POOLED_MESSAGES_MAX;
 use leveret_base::{ConsumerId, HashMap, QueueId, SetId};
-use leveret_cluster::{Event, Mailbox, Outbox};
+use leveret_control::{Event, Mailbox, Outbox};
 use leveret_queue::set::{Command, Delivery, Reply};
 use leveret_topology::QueueRecord;
 

@@ -33,7 +33,7 @@ use tokio::sync::watch;
 
 use leveret_base::{BrokerError, ErrorCode, Feature, QueueId, SessionId, SetId};
 use leveret_client::MessageInterceptors;
-use leveret_cluster::{Cluster, DecryptedAccessKey, SharedTopology};
+use leveret_control::{Cluster, DecryptedAccessKey, SharedTopology};
 use leveret_net::tls::{NameFrom, TlsClientOptions};
 use leveret_queue::set::QueueConfig;
 use leveret_runtime::Supervisor;

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use leveret_base::coding::Stored;
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, ErrorCode, PositionRun, QueueId, SetId};
-use leveret_cluster::{QueueUse, SetHandle, SetUnavailable};
+use leveret_control::{QueueUse, SetHandle, SetUnavailable};
 use leveret_queue::batch::{self, MessageFlags, MessageParts};
 use leveret_queue::set::mqtt::{
     MqttAction, MqttMessage, MqttQuery, MqttRetain, MqttShard, MqttView, RetainedTopic,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leveret_base::{QueueId, SetId};
-use leveret_cluster::{PendingReply, QueueUse};
+use leveret_control::{PendingReply, QueueUse};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::{QueueRecord, Topology};
 

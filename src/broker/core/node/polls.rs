@@ -11,7 +11,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use leveret_base::{HashMap, QueueId};
-use leveret_cluster::Mailbox;
+use leveret_control::Mailbox;
 use leveret_queue::set::receiver_of;
 
 use crate::node::Broker;

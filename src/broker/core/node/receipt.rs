@@ -20,7 +20,7 @@ use leveret_base::{
     BrokerError, ConsumerId, ErrorCode, Millis, Position, QueueId, SetId, Timestamp,
 };
 use leveret_client::Lease;
-use leveret_cluster::Cluster;
+use leveret_control::Cluster;
 use leveret_queue::set::{Command, Outcome, ReceiptClaim};
 use leveret_topology::{Permission, Principal, Resource};
 

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use leveret_base::{ChannelId, ConsumerId, HashMap, NodeId};
-use leveret_cluster::ReplyReceiver;
+use leveret_control::ReplyReceiver;
 use leveret_queue::batch::Message;
 
 use crate::node::random_name;

@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use leveret_base::coding::Stored;
 use leveret_base::coding::{Reader, Writer};
 use leveret_base::{BrokerError, NodeId, SetId};
-use leveret_cluster::PendingReply;
+use leveret_control::PendingReply;
 use leveret_queue::set::{Command, Reply, StreamQuery, StreamView, TrackingAction};
 use leveret_topology::QueueRecord;
 

@@ -4,7 +4,7 @@
 //! While the topology has no quorum, an operation may start without the lease. If it does not find what it needs, it waits for the lease.
 
 use leveret_base::{BrokerError, ErrorCode, QueueId};
-use leveret_cluster::LeaseStatus;
+use leveret_control::LeaseStatus;
 use leveret_topology::QueueRecord;
 
 use crate::node::Broker;

@@ -6,7 +6,7 @@
 use parking_lot::Mutex;
 
 use leveret_base::{HashSet, QueueId};
-use leveret_cluster::SharedTopology;
+use leveret_control::SharedTopology;
 
 /// The maximum number of queues that are remembered per connection, apart from those of a single route.
 const QUEUES_MAX: usize = 16_384;

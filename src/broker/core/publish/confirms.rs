@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
 use leveret_base::{ChannelId, HashMap, SetId};
-use leveret_cluster::{Cluster, Event, Pushed, ReroutedPublish};
+use leveret_control::{Cluster, Event, Pushed, ReroutedPublish};
 use leveret_queue::set::Refusal;
 
 /// The result of a publish. For one that went to several broker sets, the greatest value counts.

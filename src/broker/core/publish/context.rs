@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use leveret_cluster::Mailbox;
+use leveret_control::Mailbox;
 use leveret_queue::set::KeyRole;
 
 use crate::node::access::clients::Endpoints;

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use leveret_amqp::RawProperties;
 use leveret_base::{BrokerError, ChannelId, Clock as _, Millis, QueueId, SetId, WallClock};
 use leveret_client::{LinkOptions, PublishRequest};
-use leveret_cluster::{Event, LeaseStatus};
+use leveret_control::{Event, LeaseStatus};
 use leveret_queue::batch::{MessageFlags, MessageParts, PublishOptions};
 use leveret_queue::set::{KeyRole, Refusal};
 use leveret_trace::Uid;

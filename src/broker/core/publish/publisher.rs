@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use leveret_base::{ChannelId, QueueId, SetId};
-use leveret_cluster::{Cluster, Event, Mailbox, Pushed, SetHandle};
+use leveret_control::{Cluster, Event, Mailbox, Pushed, SetHandle};
 use leveret_queue::batch::{MessageParts, PublishOptions};
 use leveret_queue::set::Command;
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use leveret_base::{ChannelId, ConsumerId, QueueId, SetId};
 use leveret_client::{ChannelAnswer, CreditReport, Frontend, SettleOutcome};
-use leveret_cluster::PendingReply;
+use leveret_control::PendingReply;
 use leveret_queue::set::{Command, CommitRefusal, CommittedNumbers, Delivery, StreamView};
 
 use crate::node::Broker;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use leveret_base::{Position, PositionRun, SetId};
-use leveret_cluster::{ReadError, SetHandle};
+use leveret_control::{ReadError, SetHandle};
 
 use crate::node::Broker;
 use crate::node::limits::memory::MemoryCharge;

@@ -12,7 +12,7 @@
 //! - `wiring`: keeps exchanges, bindings and queues consistent with the records.
 //!
 //! A topic has at most [`SUBSCRIPTIONS_MAX`] subscriptions. If two nodes create or update the same record at the same time, the later write
-//! wins. Request formats are in `leveret_sqs`, and the formats sent to endpoints are in `push`.
+//! wins. Request formats are in `leveret_http_queues`, and the formats sent to endpoints are in `push`.
 
 mod confirmation;
 mod endpoint;

@@ -58,11 +58,11 @@ pub enum PeerRequest {
     },
     /// Asks a lone node how much it has to lose. Releases before 0.6.0 reject this request.
     Usage,
-    /// Requests the cluster's status, as lines of tab-separated fields. See `run::control`.
+    /// Requests the cluster's status, as lines of tab-separated fields. See `leveret_control::requests`.
     Status,
     /// Requests this node's part of the `Status` response.
     Report,
-    /// A node's periodic check-in with the controller. See `run::presence`.
+    /// A node's periodic check-in with the controller. See `leveret_control::presence`.
     CheckIn {
         /// The sender.
         node: NodeId,
@@ -73,12 +73,12 @@ pub enum PeerRequest {
     Level,
     /// Asks whether the node holds the feature level. The response is `Acknowledged` if it does.
     HoldsLevel,
-    /// Requests the last known state of a node that is starting. See `run::membership::startup`.
+    /// Requests the last known state of a node that is starting. See `leveret_control::membership::startup`.
     LastSeen {
         /// The sender.
         node: NodeId,
     },
-    /// Presents the sender's identity for verification. See `run::neighbours`.
+    /// Presents the sender's identity for verification. See `leveret_control::neighbours`.
     Identify(NodeIdentity),
     /// Drains a node by moving its replicas and leaderships to other nodes, or undrains it.
     Drain {
@@ -92,7 +92,7 @@ pub enum PeerRequest {
         /// The node's name.
         node: String,
     },
-    /// See `run::set_recovery`.
+    /// See `leveret_control::set_recovery`.
     Recover(RecoveryRequest),
     /// Move a queue to another set, or spread it over several.
     Place {
@@ -109,7 +109,7 @@ pub enum PeerRequest {
         /// The broker set of the only partition to move.
         from: Option<SetId>,
     },
-    /// See `run::moves::transfer`.
+    /// See `leveret_control::moves::transfer`.
     Transfer(TransferRequest),
     /// Asks a member to read a set's token from the bucket. The response is `Text`, or `Acknowledged` if the set has no directory there.
     ReadBucket(SetId),
@@ -118,11 +118,11 @@ pub enum PeerRequest {
         /// The set that the queue leaves.
         set: SetId,
     },
-    /// Asks a set's leader for the counts of a queue. See `run::sets::counts`.
+    /// Asks a set's leader for the counts of a queue. See `leveret_control::sets::counts`.
     Count(SetId, QueueId),
     /// Catch up with the topology, and wait until the queues of the sets that this node leads follow its policies.
     AwaitPolicies,
-    /// See `run::sets::topology_lease`.
+    /// See `leveret_control::sets::topology_lease`.
     Lease(LeaseRequest),
     /// Lets the controller schedule a queue again that an operator has placed.
     Release {
@@ -131,7 +131,7 @@ pub enum PeerRequest {
         /// Queue.
         queue: String,
     },
-    /// A node's periodic load report to the controller. See `run::load`.
+    /// A node's periodic load report to the controller. See `leveret_control::load`.
     Load(Box<LoadReport>),
     /// Requests this node's statistics. The payload is opaque to this layer.
     Stats(Bytes),

@@ -1,7 +1,7 @@
 //! Reads tiered messages. Only a broker set's leader does that, and other nodes ask it, so each block is fetched once.
 //!
 //! A queue's next messages are fetched before they are leased, and wait in [`Portion`]s. Streams, dead letters and browsing read on demand.
-//! The leader's other work is in `leveret_cluster`.
+//! The leader's other work is in `leveret_control`.
 
 mod cache;
 mod portion;

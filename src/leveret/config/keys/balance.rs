@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{ConfigKey, set};
 use crate::config::cluster::zone_name;
 use crate::config::value;
-use leveret_cluster::BalanceMode;
+use leveret_control::BalanceMode;
 use leveret_topology::QuorumPlacement;
 
 const DAY_SECONDS: u64 = 86_400;

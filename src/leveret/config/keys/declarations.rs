@@ -10,8 +10,8 @@ use super::super::Config;
 use super::super::draft::{ConfigDraft, InvalidKey};
 use super::super::value::{self, Expected};
 use super::{ConfigKey, set, text};
+use leveret_http_queues::{DeclaredSnsTopic, DeclaredSqsQueue};
 use leveret_management::api::{ConfiguredAccessKey, check_key_id, check_key_secret};
-use leveret_sqs::{DeclaredSnsTopic, DeclaredSqsQueue};
 
 /// The label of the access key from the environment. It sorts before every label in a file.
 const FROM_ENVIRONMENT: &str = "";

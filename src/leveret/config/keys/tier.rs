@@ -186,7 +186,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         |d, _, v| {
             d.config.tier.cache_bytes = value::within(
                 value::own_bytes(v),
-                leveret_cluster::TierOptions::CACHE_BYTES_MIN,
+                leveret_control::TierOptions::CACHE_BYTES_MIN,
                 u64::MAX,
             )?;
             Ok(None)

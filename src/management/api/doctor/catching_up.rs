@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::findings::{Finding, FindingKind, Severity, format_duration};
 use super::{Api, FINDINGS_PER_KIND_MAX};
 use leveret_base::{NodeId, SetId};
-use leveret_cluster::TransferProgress;
+use leveret_control::TransferProgress;
 
 /// A shorter lag passes by itself, and does not delay clients.
 pub const LAG_MIN: Duration = Duration::from_secs(5);

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::FINDINGS_PER_KIND_MAX;
 use super::findings::{Finding, FindingKind, Severity, format_duration};
 use leveret_base::{HashMap, QueueId, SetId};
-use leveret_cluster::Cluster;
+use leveret_control::Cluster;
 use leveret_queue::set::{DiscardReason, QueueCounters};
 
 /// A finding ends after this time without a further discard.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::findings::{Finding, FindingKind, Severity};
 use leveret_base::SetId;
-use leveret_cluster::Cluster;
+use leveret_control::Cluster;
 
 /// One node's checksums: the set, the index and the value of each.
 type NodeChecksums = Vec<(u32, u64, u64)>;

@@ -43,7 +43,7 @@ use super::error::ApiError;
 use super::{Api, ApiResponse, Context, HandlerResult};
 use leveret_api_types::doctor::{DoctorReport, OutageSummary};
 use leveret_base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
-use leveret_cluster::peer::control::{PeerRequest, PeerResponse};
+use leveret_control::peer::control::{PeerRequest, PeerResponse};
 use leveret_core::alarm;
 use leveret_pubsub::push::FailingSubscription;
 use leveret_shovel::ShovelState;

@@ -11,7 +11,7 @@ use super::findings::{
     self, Finding, HomeFacts, HomeObstacle, LayoutFacts, SetFacts, UnmetRequest,
 };
 use leveret_base::{QueueId, SetId};
-use leveret_cluster::{BalanceMode, Cluster, SetCondition, SetState};
+use leveret_control::{BalanceMode, Cluster, SetCondition, SetState};
 use leveret_topology::{Layout, NodeRecord, PolicyScope, Topology};
 
 /// The controller normally moves a replica out of a crowded zone within this time.

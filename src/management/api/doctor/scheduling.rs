@@ -10,7 +10,7 @@ use crate::api::balance::failover_name;
 use crate::api::queue_stats::is_held;
 use leveret_base::limits::PARTS_MAX;
 use leveret_base::{NodeId, QueueId, SetId};
-use leveret_cluster::{Cluster, SetState};
+use leveret_control::{Cluster, SetState};
 use leveret_topology::{FailoverMode, QueueRecord, Topology};
 
 /// The number of queues examined under one hold of the topology's lock.

@@ -108,7 +108,7 @@ pub async fn take(api: &Arc<Api>, threshold: Duration) -> Survey {
                 is_changing: is_changing(set.id),
                 members: voters_from_leader(set.id).unwrap_or_else(|| set.members.clone()),
                 voters_needed: layout.voters_needed(set.id, &storage),
-                queues: leveret_cluster::listed_queues_in(topology, set.id),
+                queues: leveret_control::listed_queues_in(topology, set.id),
             })
             .collect(),
         level: topology.level(),

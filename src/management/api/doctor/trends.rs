@@ -16,7 +16,7 @@ use super::discards::RecentDiscards;
 use super::expiries::LeaseExpiries;
 use super::filled_limits::FilledLimits;
 use leveret_base::{HashMap, QueueId, SessionId, SetId, Timestamp};
-use leveret_cluster::SetHandle;
+use leveret_control::SetHandle;
 use leveret_queue::set::{QueueCounters, QueueStats};
 
 /// Maximum number of samples per broker set. This is enough to cover a year.

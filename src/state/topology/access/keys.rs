@@ -4,7 +4,7 @@
 //! the secret as sealed by the sender of the command. A key is deleted with its user or its vhost, and its ID never passes to another user.
 //! A user has at most [`leveret_base::limits::KEYS_PER_USER_MAX`] keys.
 //!
-//! Secrets are sealed and opened in `leveret_cluster`.
+//! Secrets are sealed and opened in `leveret_control`.
 
 use leveret_base::Timestamp;
 use leveret_base::coding::Raw;

@@ -43,7 +43,7 @@ pub(super) fn publish(
         .sets()
         .map(|set| Some((set, io.node.cluster.set(set)?)))
         .collect::<Option<Vec<_>>>()
-        .ok_or(leveret_cluster::SetUnavailable)?;
+        .ok_or(leveret_control::SetUnavailable)?;
     io.context.has_published = true;
     // A partition without the message answers as if the queue were deleted, so one success is enough for an ack.
     io.context.publisher.require_queue(true);

@@ -5,7 +5,7 @@ mod receipts;
 
 use leveret_base::{BrokerError, ChannelId};
 use leveret_client::{Frontend, OutgoingMessage, PublishRequest};
-use leveret_cluster::{Event, LeaseStatus};
+use leveret_control::{Event, LeaseStatus};
 use leveret_queue::set::KeyRole;
 
 use crate::node::Broker;

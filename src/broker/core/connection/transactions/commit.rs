@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use leveret_base::{BrokerError, ChannelId, ErrorCause, ErrorCode, Feature, QueueId, SetId};
 use leveret_client::{ChannelAnswer, ChannelRequest, PublishRequest, Settlement};
-use leveret_cluster::LeaseStatus;
+use leveret_control::LeaseStatus;
 use leveret_queue::set::{Command, CommitRefusal, CommittedNumbers, KeyRole};
 use leveret_trace::Uid;
 

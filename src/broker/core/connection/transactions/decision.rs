@@ -8,7 +8,7 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep};
 
 use leveret_base::{Feature, Limit, QueueId, SetId};
-use leveret_cluster::{Mailbox, SetHandle};
+use leveret_control::{Mailbox, SetHandle};
 use leveret_queue::batch::{MessageParts, PublishOptions};
 use leveret_queue::set::{
     Command, Commit, CommitConditions, CommitRefusal, CommitRequest, LeaseSettlement, Preparation,

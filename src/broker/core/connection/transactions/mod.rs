@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 
 use leveret_base::{BrokerError, ChannelId, ErrorCode, HashMap};
 use leveret_client::{ChannelAnswer, PublishRequest};
-use leveret_cluster::LeaseStatus;
+use leveret_control::LeaseStatus;
 
 use crate::connection::publisher::PublishWait;
 use crate::publish::message::MessageRef;

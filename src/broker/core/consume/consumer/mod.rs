@@ -20,7 +20,7 @@ use bytes::Bytes;
 
 use leveret_base::{ConsumerId, Limit};
 use leveret_client::{CreditReport, Settlement};
-use leveret_cluster::{PendingReply, SetHandle};
+use leveret_control::{PendingReply, SetHandle};
 use leveret_queue::set::{Command, Delivery, StreamStart, StreamView};
 
 use crate::consume::leases::HeldLeases;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use leveret_base::Millis;
-use leveret_cluster::ReadError;
+use leveret_control::ReadError;
 use leveret_queue::set::{Command, Delivery, Outcome, SendState};
 
 use super::{ConsumerStage, Flow, LocalConsumer};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCode, QueueId, SetId};
 use leveret_client::{ChannelAnswer, ConsumeRequest};
-use leveret_cluster::LeaseStatus;
-use leveret_cluster::{Event, PendingReply};
+use leveret_control::LeaseStatus;
+use leveret_control::{Event, PendingReply};
 use leveret_queue::set::{Command, Reply};
 use leveret_topology::Permission;
 

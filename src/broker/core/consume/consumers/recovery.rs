@@ -2,7 +2,7 @@
 
 use leveret_base::{ConsumerId, SetId};
 use leveret_client::SettleOutcome;
-use leveret_cluster::SkippedEntries;
+use leveret_control::SkippedEntries;
 use leveret_queue::set::Command;
 
 use crate::consume::consumer::ConsumerStage;

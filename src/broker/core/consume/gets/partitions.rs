@@ -2,7 +2,7 @@
 
 use leveret_base::QueueId;
 use leveret_client::SettleOutcome;
-use leveret_cluster::{PendingReply, SetHandle, SetUnavailable};
+use leveret_control::{PendingReply, SetHandle, SetUnavailable};
 use leveret_queue::set::{Command, Reply};
 
 use crate::node::Broker;

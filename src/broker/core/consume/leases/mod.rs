@@ -12,7 +12,7 @@ use leveret_base::{
     WallClock,
 };
 use leveret_client::{FailedOperation, Lease, SettleOutcome, Settlement};
-use leveret_cluster::QueueUse;
+use leveret_control::QueueUse;
 use leveret_queue::set::Command;
 use leveret_topology::{QueueRecord, QueueTransfer};
 use leveret_trace::Kind;

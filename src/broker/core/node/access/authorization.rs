@@ -1,7 +1,7 @@
 //! Runs a permission check, and waits for the decisions that a remote backend has yet to make.
 
 use leveret_base::BrokerError;
-use leveret_cluster::LeaseStatus;
+use leveret_control::LeaseStatus;
 use leveret_topology::{Permission, Principal, Resource, Topology};
 
 use crate::node::Broker;

@@ -263,7 +263,7 @@ impl AcceptedConnection {
 
 impl Broker {
     fn unknown_vhost_text(&self, vhost: &str) -> String {
-        if self.lease_status() == leveret_cluster::LeaseStatus::Held {
+        if self.lease_status() == leveret_control::LeaseStatus::Held {
             return format!("vhost {vhost} not found");
         }
         format!("vhost {vhost} is unavailable, because this node cannot confirm its definitions")
@@ -498,7 +498,7 @@ async fn verify_logins(node: &Broker) {
             .filter_map(|client| client.unverified_login.as_ref())
         {
             node.topology().read(|topology| match node.lease_status() {
-                leveret_cluster::LeaseStatus::Held => login.verify(topology),
+                leveret_control::LeaseStatus::Held => login.verify(topology),
                 _ => node.clients.unverified_opened.notify_one(),
             });
         }

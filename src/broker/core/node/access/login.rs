@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 
 use leveret_base::{BrokerError, Clock, ErrorCode, SystemClock};
 use leveret_client::Credentials;
-use leveret_cluster::LeaseStatus;
+use leveret_control::LeaseStatus;
 use leveret_net::wire::TlsView;
 use leveret_topology::{Principal, UnverifiedLogin};
 

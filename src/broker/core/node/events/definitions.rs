@@ -7,7 +7,7 @@ use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::QueueId;
 use leveret_base::text::mask_uri;
-use leveret_cluster::SetUnavailable;
+use leveret_control::SetUnavailable;
 use leveret_topology::{
     Bind, BindingRef, Destination, EffectivePolicy, LimitKind, MIGRATION, Policy, PolicyScope,
     Principal, QueueRecord, Resource, SettingsCommand, Topology, TopologyCommand, TopologyReply,

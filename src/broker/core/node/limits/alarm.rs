@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use leveret_base::SetId;
 use leveret_base::limits::disk_check_interval;
-use leveret_cluster::{Cluster, NodeResources};
+use leveret_control::{Cluster, NodeResources};
 use leveret_log::DiskReserve;
 use leveret_runtime::Supervisor;
 

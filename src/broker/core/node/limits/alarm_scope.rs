@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use leveret_cluster::Cluster;
+use leveret_control::Cluster;
 
 use crate::node::limits::alarm::{Alarm, Alarms, SetMembers};
 

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, Notify};
 
 use leveret_base::PositionRun;
-use leveret_cluster::{ReadError, SetHandle};
+use leveret_control::{ReadError, SetHandle};
 
 use super::alarm::AlarmLimits;
 use super::output_files::OutputFiles;

@@ -1,4 +1,4 @@
-//! The requests of a queue's transfer. See `run::moves::transfer`.
+//! The requests of a queue's transfer. See `leveret_control::moves::transfer`.
 
 use bytes::Bytes;
 

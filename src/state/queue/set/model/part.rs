@@ -7,7 +7,7 @@
 //! From level 7 on, a partition [holds only its new messages](crate::set::queue::work::holds), so it need not be empty.
 //!
 //! Invariant: a change whose epoch is lower than the last one applied does nothing, so a former coordinator cannot undo the work
-//! of its successor. The coordinator is in `leveret_cluster`.
+//! of its successor. The coordinator is in `leveret_control`.
 
 use super::deduplication::{KeyCursor, WindowEntry};
 use super::pause::PauseState;

@@ -8,7 +8,7 @@
 //!
 //! Whatever a snapshot stores of a queue or a consumer therefore moves too.
 //!
-//! Invariant: a set has at most one of a queue, its frozen copy and its arrival. The coordinator is in `leveret_cluster`.
+//! Invariant: a set has at most one of a queue, its frozen copy and its arrival. The coordinator is in `leveret_control`.
 
 mod arrival;
 mod frozen;
