@@ -44,7 +44,6 @@ impl MessageInterceptors {
         node: &str,
         now: Timestamp,
     ) -> RawProperties {
-        let now = now;
         if !self.rewrites_publishes() {
             return properties;
         }
@@ -78,7 +77,6 @@ impl MessageInterceptors {
     /// Returns the properties to send for a message that is delivered at `now`.
     #[inline]
     pub fn on_delivery(self, properties: &[u8], now: Timestamp) -> Cow<'_, [u8]> {
-        let now = now;
         if !self.sent {
             return Cow::Borrowed(properties);
         }

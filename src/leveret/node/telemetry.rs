@@ -154,42 +154,17 @@ const CATEGORIES: [(&str, &str); 6] = [
          leveret_control::moves",
     ),
     ("ra", "openraft"),
-    ("prometheus", "leveret_http leveret_management leveret_http_queues"),
+    (
+        "prometheus",
+        "leveret_http leveret_management leveret_http_queues",
+    ),
 ];
 
-/// The `domain` of each crate in JSON logs, where it is not `leveret.CRATE`. Log pipelines match on these prefixes.
-const DOMAINS: [(&str, &str); 10] = [
-    ("core::forward", "broker.dead_letter"),
-    ("session::server", "broker"),
-    ("core", "broker"),
-    ("net", "broker"),
-    ("management", "http"),
-    ("sqs", "http.queues"),
-    ("pubsub::topics", "topics"),
-    ("pubsub::push", "push"),
-    ("replication", "cluster.flow"),
-    ("runtime", "rt"),
-];
-
-/// Converts a log target, which is a module path, to the `domain` field of a JSON log line. It leaves out the core's directories.
+/// Converts a log target, which is a module path, to the `domain` field of a JSON log line.
 fn domain(target: &str) -> String {
-    let Some(path) = target.strip_prefix("leveret_") else {
-        return target.replace("::", ".");
-    };
-    if let Some((_, module)) = path
-        .strip_prefix("core::")
-        .filter(|path| !path.starts_with("forward"))
-        .and_then(|path| path.rsplit_once("::"))
-    {
-        return format!("leveret.broker.{module}");
-    }
-    let renamed =
-        |(krate, domain): &(&str, &str)| Some([domain, path.strip_prefix(krate)?].concat());
-    let path = DOMAINS
-        .iter()
-        .find_map(renamed)
-        .unwrap_or_else(|| path.to_owned());
-    format!("leveret.{}", path.replace("::", "."))
+    target
+        .replacen("leveret_", "leveret.", 1)
+        .replace("::", ".")
 }
 
 /// Builds the log filter. Libraries log at debug level only if they are named as a category.
@@ -430,20 +405,9 @@ mod tests {
     }
 
     #[test]
-    fn json_domains_keep_the_prefixes_of_earlier_releases() {
+    fn the_json_domain_is_the_module_path() {
         for (target, expected) in [
-            (
-                "leveret_amqp091::server::connection",
-                "leveret.broker.connection",
-            ),
-            (
-                "leveret_core::forward::attempt",
-                "leveret.broker.dead_letter.attempt",
-            ),
-            ("leveret_core::node::access::login", "leveret.broker.login"),
-            ("leveret_control::moves", "leveret.cluster.run.moves"),
-            ("leveret_http_queues::access", "leveret.http.queues.access"),
-            ("leveret_pubsub::push::drain", "leveret.push.drain"),
+            ("leveret_control::moves", "leveret.control.moves"),
             ("leveret::node", "leveret.node"),
             ("audit", "audit"),
         ] {
