@@ -96,7 +96,7 @@ PARTS = {
         ],
     ),
     "releases": Part(
-        "Upgrades from the earlier releases, and the archived and tiered data of all",
+        "Full-stop upgrades from the earlier releases, and the archived and tiered data of all",
         [
             Suites("released::upgrades::earlier::"),
             # The releases' scripts wait only a few seconds for a response, so these tests run one at a time.
