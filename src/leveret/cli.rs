@@ -512,14 +512,11 @@ mod tests {
     }
 
     #[test]
-    fn conventional_names_earlier_names_and_values_that_start_with_a_dash_are_accepted() {
+    fn conventional_names_and_values_that_start_with_a_dash_are_accepted() {
         for line in [
             "keys create guest -p v",
-            "keys make guest --vhost v",
             "keys delete id",
-            "keys end id",
             "get q --requeue -p v",
-            "get q --keep",
             "publish q -p v",
             "peek q -p v --message-id -1",
             "rewind q 1h -p v",

@@ -2,8 +2,8 @@
 //!
 //! A program starts a node through [`config`] and [`node`], in the five steps of `docs/contributing/embedding.md`.
 //!
-//! **Everything else is internal.** The other modules re-export the workspace's crates for the `leveret` binary, the benchmarks, the fuzz targets
-//! and the simulation, and may change in any release.
+//! **Everything else is internal.** The other modules re-export the workspace's crates for the `leveret` binary, the benchmarks,
+//! the fuzz targets and the simulation, and may change in any release.
 //! `docs/architecture.md` describes the crates.
 
 pub mod config;

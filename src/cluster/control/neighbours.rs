@@ -44,8 +44,8 @@ const REPLACED: &str = "a copy of its data directory has started at its address,
 pub(super) fn advice(cause: TransportCause) -> Option<&'static str> {
     Some(match cause {
         TransportCause::WrongSecret => {
-            "the two nodes have different secrets. Give both the same leveret.cluster.secret (or RABBITMQ_ERLANG_COOKIE), or let each accept \
-         the other's with leveret.cluster.accepted_secret, and restart the one that was wrong"
+            "the two nodes have different secrets. Give both the same leveret.cluster.secret (or RABBITMQ_ERLANG_COOKIE), \
+             or let each accept the other's with leveret.cluster.accepted_secret, and restart the one that was wrong"
         }
         TransportCause::OtherKindOfTls => {
             "only one of the two nodes has the keys leveret.cluster.tls.*. While some nodes lack them, the others need \

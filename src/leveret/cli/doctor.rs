@@ -157,8 +157,8 @@ mod tests {
     #[test]
     fn renders_findings_with_next_steps_or_a_summary_line() {
         let report = json!({"status": "critical", "nodes": 3, "sets": 4, "findings": [
-            {"severity": "critical", "kind": "majority", "about": "set 1", "what": "no quorum", "next": "Start b"},
-            {"severity": "warning", "kind": "node", "about": "b", "what": "no answer", "next": "Look"},
+            {"severity": "critical", "kind": "majority", "subject": "set 1", "problem": "no quorum", "action": "Start b"},
+            {"severity": "warning", "kind": "node", "subject": "b", "problem": "no answer", "action": "Look"},
         ]});
         let mut report: DoctorReport = decode(&report).unwrap();
         assert_eq!(

@@ -50,7 +50,7 @@ impl Controller {
     pub(crate) fn sets_per_node(&self) -> usize {
         self.cluster.topology().read(|topology| {
             let layout = topology.members().layout();
-            // Below feature level 6, a node knows only its own setting.
+            // Until a node has announced its profile, this one knows only its own setting.
             let own = self.cluster.options().profile.sets_per_node;
             let own = own.filter(|_| layout.profiles.is_empty());
             own.unwrap_or_else(|| layout.sets_per_node())

@@ -23,6 +23,15 @@ pub(super) fn cluster(zones: &str) -> ClusterState {
     state
 }
 
+/// Like [`cluster`], after the plans that give the sets their home zones.
+fn cluster_with_homes(zones: &str) -> ClusterState {
+    let mut state = cluster(zones);
+    while state.sets.iter().any(|set| set.home_zone.is_none()) {
+        assert!(!step(&mut state).is_empty());
+    }
+    state
+}
+
 /// Applies one plan, checks that it keeps the limits on moves, and returns it.
 fn step(state: &mut ClusterState) -> Vec<Change> {
     let changes = plan(state, &groups(&state.sets, &state.health));
@@ -84,7 +93,7 @@ pub(super) fn set_disks(state: &mut ClusterState, used: &[u8]) {
 
 #[test]
 fn a_new_cluster_spreads_all_its_sets_over_the_zones_in_one_plan() {
-    let mut state = cluster("aabbcc");
+    let mut state = cluster_with_homes("aabbcc");
     state.empty_sets = state.sets.iter().map(|set| set.id).collect();
     assert_eq!(crowded_sets(&state), 6);
     let changes = step(&mut state);
@@ -172,7 +181,7 @@ fn a_stalled_move_is_withdrawn_and_goes_to_another_node() {
 
 #[test]
 fn moves_that_are_under_way_count_towards_the_limits() {
-    let mut state = cluster("aaaaabbbbbccccc");
+    let mut state = cluster_with_homes("aaaaabbbbbccccc");
     let before = groups(&state.sets, &state.health);
     assert_eq!(step(&mut state).len(), nodes::MOVES_MAX);
     let more = plan(&state, &before);
@@ -254,7 +263,7 @@ fn a_leader_follows_its_clients_with_hysteresis() {
 
 #[test]
 fn a_busy_set_leaves_an_overloaded_node_and_does_not_return_for_its_clients() {
-    let mut state = cluster("abc");
+    let mut state = cluster("---");
     state.load.may_balance = true;
     state.load.cpu = (1..).map(NodeId).zip([90, 40, 30]).collect();
     state.load.sent = [(SetId(1), [(NodeId(1), GIB)].into())].into();
@@ -281,6 +290,8 @@ fn every_node_leads_a_set_of_rank_0_after_an_upgrade_a_drain_and_growth() {
         let (mut state, nodes) = (cluster(zones), zones.len());
         state.sets_per_node = 4;
         settle(&mut state);
+        // The sets of a release before 0.5.0 have no ranks.
+        state.sets.iter_mut().for_each(|set| set.rank = 0);
         assert_eq!(first_sets_led(&state), vec![4; nodes]);
         let changes = settle(&mut state);
         assert_eq!(first_sets_led(&state), vec![1; nodes]);

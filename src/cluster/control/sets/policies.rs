@@ -3,8 +3,8 @@
 //! Each set's leader does this, so a change reaches every queue even if the node that received it has failed. One task compares the queue
 //! records with the state machines, and sends [`Command::Configure`] where they differ. It needs no durable state, and repeating it is
 //! harmless. After a policy or leadership change, it compares all queues. Otherwise it compares those whose settings have changed, and
-//! those that any node has just created or configured, because that command may have been outdated. From feature level 7
-//! on, it first makes the set refuse configurations from before the change.
+//! those that any node has just created or configured, because that command may have been outdated. It first
+//! makes the set refuse configurations from before the change.
 //!
 //! A set that has had no leader cannot have followed a change. Its next leader therefore begins with the [`missed_changes`]. A leader
 //! that was cut off makes the requests of better informed nodes wait until it has caught up.

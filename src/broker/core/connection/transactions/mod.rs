@@ -7,7 +7,7 @@
 //! | 3. Stage the publishes in the deciding set, and commit them with its settlements | [`decision`] |
 //! | 4. Send the remaining settlements, and wait until the other publishes are stored | [`commit`] |
 //!
-//! Below feature level 9, the second step is left out. Below level 8, the third sends all publishes to their queues.
+//! Below feature level 9, the second step is left out.
 
 mod commit;
 mod decision;
