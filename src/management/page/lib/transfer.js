@@ -55,7 +55,8 @@ export function trackTransfer(page, vhost, shovel) {
     if (summary || !ran || !page.leveret) return summary;
     const ended = await page.secondary('shovel result', () => page.api.maybe(path`leveret/shovels/${vhost}`));
     const last = ended?.find((/** @type {any} */ one) => one.name === shovel);
-    if (last) summary = `${plural(last.forwarded, 'message')} sent${last.skipped > 0 ? `; ${number(last.skipped)} left in the queue` : ''}.`;
+    if (last)
+      summary = `${plural(last.forwarded, 'message')} sent${last.skipped > 0 ? `; ${number(last.skipped)} left in the queue` : ''}.`;
     return summary;
   }
 

@@ -342,7 +342,11 @@ function attention(findings, { fullest = [], growing = [], redelivering = [], un
             'li',
             { key: `${one.kind} ${one.subject} ${at}`, 'data-testid': 'finding' },
             badge(one.severity, one.severity === 'critical' ? 'bad' : 'warn'),
-            h('div', h('p', h('strong', subjectLink(one.subject, nodes)), ': ', one.problem), one.action && h('p', { class: 'hint' }, one.action)),
+            h(
+              'div',
+              h('p', h('strong', subjectLink(one.subject, nodes)), ': ', one.problem),
+              one.action && h('p', { class: 'hint' }, one.action),
+            ),
           ),
         ),
       ),
