@@ -119,7 +119,7 @@ pub fn peek(config: &Config, args: &PeekArgs) -> Result<String, String> {
         PeekState::Delayed => "delayed",
         PeekState::Dead => "dead",
         PeekState::Consumed => "consumed",
-        PeekState::Retained => "kept",
+        PeekState::Retained => "retained",
     };
     let times = [("since", &args.since), ("until", &args.until)];
     let times = times.into_iter();
@@ -226,7 +226,7 @@ fn describe_copy(config: &Config, args: &RewindArgs, copy: &RewindCopy) -> Resul
 /// Returns the number and total size of the retained messages that match the filter.
 fn count_matching(config: &Config, args: &RewindArgs, since: u64) -> Result<(u64, u64), String> {
     let path = api_path(&["leveret", "queues", &args.vhost, &args.queue, "messages"]);
-    let mut query = format!("state=kept&since={since}&count=1000&truncate=0");
+    let mut query = format!("state=retained&since={since}&count=1000&truncate=0");
     for (name, value) in args.fits.conditions() {
         query.push_str(&format!("&{name}={}", percent_encode(value)));
     }
