@@ -259,7 +259,7 @@ function deadLetters(page) {
 
 /** Derives findings from the node list, for brokers without `leveret/doctor`. @param {any[]} nodes */
 function alarms(nodes) {
-  /** @param {any} node @param {string} what @param {string} next */
+  /** @param {any} node @param {string} problem @param {string} action */
   const finding = (node, problem, action) => ({ severity: 'critical', subject: node.name, problem, action });
   return nodes.flatMap((node) =>
     [
@@ -285,7 +285,7 @@ function alarms(nodes) {
   );
 }
 
-/** Renders the subject of a finding, as a link if it is a queue, a subscription or a node. @param {string} about @param {any[]} nodes */
+/** Renders the subject of a finding, as a link if it is a queue, a subscription or a node. @param {string} subject @param {any[]} nodes */
 function subjectLink(subject, nodes) {
   const queue = /^queue '(.*)' in vhost '(.*)'$/s.exec(subject);
   if (queue) return link(to.queue(queue[2], queue[1]), queue[1]);
