@@ -120,6 +120,22 @@ def test_a_memory_alarm_blocks_senders_but_not_consumers(own, queue, listener):
     assert consumer.bodies(1) == [b"during"]
 
 
+def test_a_half_read_message_is_finished_during_a_memory_alarm_but_the_next_one_waits(own, queue):
+    sender, body = own.connect(), b"x" * 300_000
+    first, second = (encode("SEND", {"destination": queue, "receipt": receipt}, body) for receipt in ("first", "second"))
+    sender.stream.write(first[:200_000])
+    wait_for(lambda: own.row_of(sender)["recv_oct"] >= 200_000, "the first part to be read")
+    ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1")
+    wait_for(lambda: own.node.request("GET", "health/checks/alarms")[0] == 503, "the alarm")
+    sender.stream.write(first[200_000:])
+    assert sender.expect("RECEIPT")["receipt-id"] == "first"
+    sender.stream.write(second[:100_000])
+    wait_for(lambda: own.row_of(sender)["state"] == "blocked", "the sender to be blocked within the second message")
+    ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1000GB")
+    sender.stream.write(second[100_000:])
+    assert sender.expect("RECEIPT")["receipt-id"] == "second"
+
+
 def test_a_trace_follows_a_message_from_send_to_acknowledgement(leveret_stomp, name, queue):
     leveret_stomp.node.api("PUT", f"policies/%2F/{name}", {"pattern": f"^{name}$", "definition": {"trace": True}})
     client = leveret_stomp.connect().subscribe(queue, {"id": "a", "ack": "client"})

@@ -142,7 +142,15 @@ impl Frontend for StompSession {
     }
 
     fn set_blocked(&mut self, reason: Option<&str>) {
-        self.is_blocked = reason.is_some();
+        self.io.hold.set_blocked(reason.is_some());
+    }
+
+    fn is_blocked_within_message(&self) -> bool {
+        self.io.hold.is_within_message()
+    }
+
+    fn allow_finishing_message(&mut self, is_allowed: bool) {
+        self.io.hold.set_turn(is_allowed);
     }
 
     fn shut_down(&mut self, BrokerError { text: reason, .. }: &BrokerError) {
@@ -153,12 +161,13 @@ impl Frontend for StompSession {
     }
 
     fn is_blocked(&self) -> bool {
-        self.is_blocked
-            && self
-                .steps
-                .waiting()
-                .front()
-                .is_some_and(SessionStep::publishes)
+        self.io.hold.stops_reading()
+            || (self.io.hold.holds_publishes()
+                && self
+                    .steps
+                    .waiting()
+                    .front()
+                    .is_some_and(SessionStep::publishes))
     }
 
     fn channel_states(&self) -> Vec<ChannelState> {

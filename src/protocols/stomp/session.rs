@@ -70,7 +70,6 @@ pub struct StompSession {
     pub(crate) receipt: Option<Bytes>,
     /// The consumers whose messages must follow that receipt.
     pub(crate) awaiting_receipt: Vec<ConsumerId>,
-    pub(crate) is_blocked: bool,
     /// The queues that it has declared, and whether each is auto-delete.
     pub(crate) declared: BTreeMap<String, bool>,
     /// The queue of each `/temp-queue` name.
@@ -107,7 +106,6 @@ impl StompSession {
             steps: RequestQueue::default(),
             receipt: None,
             awaiting_receipt: Vec::new(),
-            is_blocked: false,
             declared: BTreeMap::new(),
             reply_queues: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
@@ -411,7 +409,7 @@ impl ProtocolSession for StompSession {
         while self.io.closed.is_none() {
             let must_wait = |step: &SessionStep| match step {
                 SessionStep::Disconnect => self.unconfirmed > 0,
-                _ => self.is_blocked && step.publishes(),
+                _ => self.io.hold.holds_publishes() && step.publishes(),
             };
             if let Some(step) = self.steps.next_unless(must_wait) {
                 match self.run_step(step) {

@@ -8,6 +8,7 @@ mod connection;
 mod large_bodies;
 mod listener;
 mod output;
+mod publish_hold;
 mod request_queue;
 mod session;
 mod timers;
@@ -19,6 +20,7 @@ pub use connection::run_session;
 pub use large_bodies::LargeBodies;
 pub use listener::{ConnectionHandler, IncomingConnection, ListenerOptions, accept};
 pub use output::SessionOutput;
+pub use publish_hold::PublishHold;
 pub use request_queue::RequestQueue;
 pub use session::{
     LoginFailure, ProtocolSession, SessionIo, SessionLogin, SessionPublish, SessionRequest,

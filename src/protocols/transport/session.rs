@@ -104,6 +104,8 @@ pub struct SessionIo {
     pub output: SessionOutput,
     /// The session asks it before each frame that it parses.
     pub budget: WorkBudget,
+    /// Blocks publishing, unless the protocol has its own means for that.
+    pub hold: crate::PublishHold,
     /// Whether the session has used all the input that it has, and could use more.
     pub needs_input: bool,
     /// Whether the session has nothing left to do for the input that it has used.

@@ -89,7 +89,15 @@ impl Frontend for MqttSession {
     }
 
     fn set_blocked(&mut self, reason: Option<&str>) {
-        self.is_blocked = reason.is_some();
+        self.io.hold.set_blocked(reason.is_some());
+    }
+
+    fn is_blocked_within_message(&self) -> bool {
+        self.io.hold.is_within_message()
+    }
+
+    fn allow_finishing_message(&mut self, is_allowed: bool) {
+        self.io.hold.set_turn(is_allowed);
     }
 
     fn shut_down(&mut self, error: &BrokerError) {
@@ -112,7 +120,9 @@ impl Frontend for MqttSession {
     }
 
     fn is_blocked(&self) -> bool {
-        self.is_blocked && matches!(self.steps.waiting().front(), Some(MqttStep::Publish(_)))
+        self.io.hold.stops_reading()
+            || (self.io.hold.holds_publishes()
+                && matches!(self.steps.waiting().front(), Some(MqttStep::Publish(_))))
     }
 
     fn channel_states(&self) -> Vec<ChannelState> {

@@ -116,7 +116,6 @@ pub struct MqttSession {
     /// Whether the session outlives the connection, as decided by CONNECT.
     is_persistent: bool,
     discards_will: bool,
-    is_blocked: bool,
     packet_bytes_max: u32,
     steps: RequestQueue<MqttStep, Awaited>,
     step_bytes: usize,
@@ -152,7 +151,6 @@ impl MqttSession {
             expiry: Some(Millis(0)),
             is_persistent: false,
             discards_will: false,
-            is_blocked: false,
             packet_bytes_max: u32::MAX,
             steps: RequestQueue::default(),
             step_bytes: 0,
@@ -336,7 +334,7 @@ impl MqttSession {
         }
         self.steps.next_unless(|step| match step {
             MqttStep::Publish(publish) => {
-                self.is_blocked
+                self.io.hold.holds_publishes()
                     || publish.must_be_retained()
                     || publish.needs_saves > self.saves.stored
             }

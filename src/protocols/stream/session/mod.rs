@@ -111,7 +111,6 @@ pub struct StreamSession {
     watched: BTreeSet<QueueId>,
     /// Counts the broker's own requests, its publishers and the offsets that were stored.
     counter: u32,
-    is_blocked: bool,
 }
 
 impl StreamSession {
@@ -138,7 +137,6 @@ impl StreamSession {
             settlements: Vec::new(),
             watched: BTreeSet::new(),
             counter: 0,
-            is_blocked: false,
         }
     }
 

@@ -179,7 +179,7 @@ impl StreamSession {
 
     pub(super) fn may_publish(&self) -> bool {
         let is_checking = |frame: &PublishFrame| frame.permission == FramePermission::Checking;
-        !self.is_blocked
+        !self.io.hold.holds_publishes()
             && self.unconfirmed.has_room()
             && !self.publishing.as_ref().is_some_and(is_checking)
     }
@@ -289,7 +289,11 @@ impl StreamSession {
 
     /// Publishes the next records of the frame in progress as a run. [`Self::next_publish`] handles those that it leaves.
     pub(super) fn publish_records(&mut self, append: &mut AppendToRun<'_>) {
-        let Some(frame) = self.publishing.as_mut().filter(|_| !self.is_blocked) else {
+        let Some(frame) = self
+            .publishing
+            .as_mut()
+            .filter(|_| !self.io.hold.holds_publishes())
+        else {
             return;
         };
         let Some(publisher) = self.publishers.get_mut(&frame.publisher) else {

@@ -205,6 +205,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 return;
             }
             let is_listening = io.needs_input
+                && !io.hold.stops_reading()
                 && !(is_paused || is_backpressured || self.is_lost || self.is_closing);
             let is_reading = is_listening && io.output.bytes.len() < OUTPUT_HIGH;
             let due = [
@@ -386,6 +387,10 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                         .push(Box::pin(async { Completion::Task(task.await) }));
                 }
             }
+        }
+        let io = self.client.frontend().io();
+        if io.needs_input {
+            io.hold.note_partial_frame(&mut self.input);
         }
         started
     }
