@@ -135,7 +135,7 @@ pub fn redrive(config: &Config, args: &RedriveArgs) -> Result<String, String> {
     });
     match &args.to {
         Some(to) => shovel["dest-queue"] = json!(to),
-        None => shovel["dest-home"] = json!(true),
+        None => shovel["dest-original-queue"] = json!(true),
     }
     let filter = args.fits.conditions();
     let filter: Map<String, Value> = filter

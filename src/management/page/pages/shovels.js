@@ -45,7 +45,7 @@ function describeEndpoint(value, end, vhost) {
   if (!value) return '';
   /** @param {string} key */
   const of = (key) => value[`${end}-${key}`] ?? value[`${end}_${key}`];
-  if (of('home')) return 'each message’s source queue';
+  if (of('original-queue') || of('home')) return 'each message’s source queue';
   if (of('queue')) return ['queue ', vhost === undefined ? of('queue') : link(to.queue(vhost, of('queue')), of('queue'))];
   if (of('address')) return `address ${of('address')}`;
   const key = of('exchange_key') ?? of('exchange-key');
