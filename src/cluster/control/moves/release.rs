@@ -84,12 +84,20 @@ pub(super) async fn run(mover: &Arc<Mover>) {
     }
 }
 
-/// Runs until no partition of the queue is held, or this node no longer leads the topology.
+/// Runs until no partition of the queue is held. It pauses while this node does not lead the topology, which may be for a moment in
+/// one term.
 async fn release_all(mover: Arc<Mover>, queue: QueueId) {
     let cluster = &mover.cluster;
     let (mut backoff, mut progress) =
         (Backoff::new(POLL_MIN, POLL_MAX), ReleaseProgress::default());
-    while cluster.topology_group().is_leader() {
+    let mut leadership = cluster.topology_group().leadership();
+    loop {
+        if !leadership.borrow().leading {
+            progress = ReleaseProgress::default();
+            if leadership.wait_for(|now| now.leading).await.is_err() {
+                return;
+            }
+        }
         match mover.release_next(queue, &mut progress).await {
             Ok(true) | Err(MoveError::Deleted) => return,
             Ok(false) => {}
