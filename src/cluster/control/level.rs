@@ -132,7 +132,10 @@ impl FeatureLevels {
             if (!is_founder || began.elapsed() >= FORMATION_TIMEOUT)
                 && logged.replace(reason.clone()).as_ref() != Some(&reason)
             {
-                tracing::warn!("the start continues when all members run this release: {reason}");
+                tracing::warn!(
+                    "the start continues when all members run this release, or after `leveret ctl enable_feature_flag all` on a \
+                     member of 0.5.0: {reason}"
+                );
             }
             // A member that is not one of the topology's voters cannot start before the leader has added it as a learner.
             self.voters
