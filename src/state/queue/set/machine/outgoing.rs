@@ -7,12 +7,11 @@ use crate::set::model::{
     DeadLetter, Effect, Effects, ForwardReport, ForwardResult, OldRule, OutgoingBatch,
     OutgoingList, TargetLists, TargetName, UnfinishedSources,
 };
-use crate::set::queue::{ListSection, OutgoingMessages, QueueContext};
-use leveret_base::coding::{CodecError, Reader, Stored};
+use crate::set::queue::{OutgoingMessages, QueueContext};
 use leveret_base::{QueueId, Timestamp};
 
 impl SetMachine {
-    fn all_lists(&self) -> impl Iterator<Item = (QueueId, &OutgoingMessages)> + Clone {
+    pub(super) fn all_lists(&self) -> impl Iterator<Item = (QueueId, &OutgoingMessages)> + Clone {
         let of_queues = self
             .queues
             .iter()
@@ -137,7 +136,10 @@ impl SetMachine {
         existing.or_else(|| self.detached.get(&queue))
     }
 
-    fn lists_mut(&mut self, queue: QueueId) -> Option<(&mut OutgoingMessages, &mut QueueContext)> {
+    pub(super) fn lists_mut(
+        &mut self,
+        queue: QueueId,
+    ) -> Option<(&mut OutgoingMessages, &mut QueueContext)> {
         let existing = self
             .queues
             .get_mut(&queue)
@@ -168,33 +170,6 @@ impl SetMachine {
         for (id, lists) in of_queues.chain(&mut self.detached) {
             change(*id, lists, &self.context);
         }
-    }
-
-    /// Encodes one section of the lists that have it.
-    pub(super) fn put_lists(&self, section: ListSection, out: &mut Vec<u8>) {
-        let all = self
-            .all_lists()
-            .filter(|(_, lists)| lists.has_section(section));
-        all.clone().count().put(out);
-        for (queue, lists) in all {
-            queue.put(out);
-            lists.put_section(section, out);
-        }
-    }
-
-    pub(super) fn get_lists(
-        &mut self,
-        section: ListSection,
-        from: &mut Reader<'_>,
-    ) -> Result<(), CodecError> {
-        for _ in 0..from.varint()? {
-            let found = self.lists_mut(QueueId::get(from)?);
-            found
-                .ok_or(CodecError::Inconsistent)?
-                .0
-                .get_section(section, from)?;
-        }
-        Ok(())
     }
 
     pub(super) fn forget_expiry_times(&mut self) {

@@ -3,7 +3,7 @@
 //! | Field | Size | Content |
 //! | --- | --- | --- |
 //! | Magic `LVQM` | 4 | |
-//! | Version | 1 | By feature level, from [`FIRST`] to [`EIGHTH`], and [`VERSION`] from level 9 on |
+//! | Version | 1 | By feature level: see [`version_at`] |
 //! | Body | | Varints; a list is a count and its items, in the state machine's order |
 //! | From version 6 | | The feature level; in-flight runs of no-ack consumers; retained messages |
 //! | From version 7 | | Read-only consumers, and consumers whose leases outlive them |
@@ -28,12 +28,11 @@
 //! | Only after a [rescue](crate::set::machine::rescue) | | The last entry of its replay, and the queues that have lost messages |
 //! | CRC-32 | 4 | Covers everything before it |
 //!
-//! Version 9 ([`GROUPS`]) was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
-//! Each type declares its own encoding. A queue's sections are in `queue::sections`, and pages in index/pages.rs.
+//! Version 9 was written only by pre-release builds of level 5. Timers are not stored, but rebuilt from the `armed` fields.
+//! [`SECTIONS`] has the order, and each type declares its own encoding. A queue's sections are in `queue::sections`.
 
 use super::{SetMachine, SnapshotError};
 use crate::set::consumers::ConsumerTable;
-use crate::set::consumers::InFlightRuns;
 use crate::set::deduplication::ForwardedMessages;
 use crate::set::index::{IndexBudget, LiveMap, Pages, Relocation, StreamIndex, Timer};
 use crate::set::model::Rules;
@@ -42,101 +41,263 @@ use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{ClusterLevel, ConsumerId, QueueId};
 
 const MAGIC: &[u8; 4] = b"LVQM";
-/// The version written from feature level 9 on.
-const VERSION: u8 = 14;
-/// The version written at feature level 8.
-const EIGHTH: u8 = 13;
-/// The version written at feature level 7.
-const SEVENTH: u8 = 12;
-/// The version written at feature level 6.
-const SIXTH: u8 = 11;
-/// The version written at feature level 5.
-const FIFTH: u8 = 10;
-/// The first version with message groups.
-const GROUPS: u8 = 9;
-/// The version written at feature level 4.
-const FOURTH: u8 = 8;
-/// The version written at feature level 3.
-const THIRD: u8 = 7;
-/// The version written at feature level 2.
-const SECOND: u8 = 6;
-/// The version written at feature level 1.
-const FIRST: u8 = 5;
+
+/// Returns the version that is written at a feature level.
+fn version_at(level: ClusterLevel) -> u8 {
+    match level {
+        ClusterLevel::FIRST => 5,
+        ClusterLevel::SECOND => 6,
+        ClusterLevel::THIRD => 7,
+        ClusterLevel::FOURTH => 8,
+        ClusterLevel::FIFTH => 10,
+        ClusterLevel::SIXTH => 11,
+        ClusterLevel::SEVENTH => 12,
+        ClusterLevel::EIGHTH => 13,
+        _ => 14,
+    }
+}
+
+/// A part of a snapshot.
+enum Section {
+    /// One section of each queue that has it.
+    Queues(QueueSection),
+    /// One section of the outgoing messages of each queue that has it.
+    Lists(ListSection),
+    /// Other state, with its encoder and its decoder.
+    State(
+        fn(&SetMachine, &mut Vec<u8>),
+        fn(&mut SetMachine, &mut Reader<'_>) -> Result<(), CodecError>,
+    ),
+}
+use Section::{Lists, Queues, State};
+
+/// Fields of the state machine.
+macro_rules! machine_fields {
+    ($($($field:ident).+),+) => {
+        State(
+            |machine, out| { $(machine.$($field).+.put(out);)+ },
+            |machine, from| {
+                $(machine.$($field).+ = Stored::get(from)?;)+
+                Ok(())
+            },
+        )
+    };
+}
+
+/// Fields of those consumers that meet a condition, each after its ID.
+macro_rules! consumer_fields {
+    ($one:ident => $($field:expr),+; if $condition:expr) => {
+        State(
+            |machine, out| {
+                let consumers = || machine.context.consumers.iter().filter(|(_, $one)| $condition);
+                consumers().count().put(out);
+                for (id, $one) in consumers() {
+                    id.put(out);
+                    $($field.put(out);)+
+                }
+            },
+            |machine, from| {
+                for _ in 0..from.varint()? {
+                    let $one = machine.context.consumers.get_mut(&ConsumerId::get(from)?).ok_or(CodecError::Inconsistent)?;
+                    $($field = Stored::get(from)?;)+
+                }
+                Ok(())
+            },
+        )
+    };
+}
+
+/// The sections in their order, by the version that has added them.
+#[rustfmt::skip]
+const SECTIONS: &[(u8, &[Section])] = &[
+    (5, &[
+        machine_fields!(index, context.now, pipes, queues),
+        State(put_first, get_first),
+    ]),
+    (6, &[
+        State(
+            |machine, out| machine.level().0.put(out),
+            |machine, from| Stored::get(from).map(|level| machine.context.rules = Rules::at(ClusterLevel(level))),
+        ),
+        consumer_fields!(one => one.in_flight.0; if !one.in_flight.is_empty()),
+        Queues(QueueSection::RetentionAndDeduplication),
+        State(|machine, out| machine.context.garbage.put_histories(out), get_histories),
+    ]),
+    (7, &[
+        consumer_fields!(one => one.read_only, one.keep_leases; if one.read_only || one.keep_leases),
+        Queues(QueueSection::Readers),
+    ]),
+    (8, &[Queues(QueueSection::Received)]),
+    (9, &[Queues(QueueSection::Groups), Queues(QueueSection::Originals)]),
+    (10, &[
+        consumer_fields!(one => one.read_ahead; if one.read_ahead > 0),
+        Queues(QueueSection::Unsent),
+    ]),
+    (11, &[
+        State(|machine, out| machine.pipes.put_epochs(out), |machine, from| machine.pipes.get_epochs(from)),
+        Queues(QueueSection::Partition),
+        Queues(QueueSection::DeduplicationGaps),
+        Queues(QueueSection::Pause),
+        consumer_fields!(one => one.purged_unsent; if one.purged_unsent > 0),
+        Queues(QueueSection::FairQueuing),
+        Queues(QueueSection::Pool),
+        State(
+            |machine, out| machine.forwarded.to_stored().put(out),
+            |machine, from| Stored::get(from).map(|stored| machine.forwarded = ForwardedMessages::from_stored(stored)),
+        ),
+        Queues(QueueSection::StreamTracking),
+        machine_fields!(context.annotations),
+    ]),
+    (12, &[
+        consumer_fields!(one => one.announced; if one.announced > 0),
+        machine_fields!(deleted, detached),
+        Lists(ListSection::Details),
+        Queues(QueueSection::PoolTerms),
+        Queues(QueueSection::SortedPages),
+        State(
+            |machine, out| machine.context.garbage.purged_pages().put(out),
+            |machine, from| Vec::get(from).map(|pages| machine.context.garbage.add_pages(pages)),
+        ),
+        State(
+            |machine, out| machine.context.store.growth().put(out),
+            |machine, from| Stored::get(from).map(|growth| machine.context.store.get_mut().growth = growth),
+        ),
+        machine_fields!(required_epoch, context.unfinished),
+        Queues(QueueSection::Abandoned),
+        State(
+            |machine, out| machine.budget_shares.put(out),
+            |machine, from| u32::get(from).map(|shares| machine.budget_shares = shares.max(IndexBudget::SHARES_MIN)),
+        ),
+        Queues(QueueSection::Overhead),
+        Queues(QueueSection::SortedBacklog),
+        Queues(QueueSection::DeliveryLimits),
+        Queues(QueueSection::MessageKeys),
+        Queues(QueueSection::ExchangeCaches),
+        machine_fields!(transfers, context.tier),
+        Queues(QueueSection::Moved),
+        Queues(QueueSection::Mqtt),
+    ]),
+    (13, &[
+        Queues(QueueSection::Movers),
+        Queues(QueueSection::Sources),
+        Lists(ListSection::Sources),
+        machine_fields!(staged, context.tier.ownership),
+    ]),
+    (14, &[
+        Queues(QueueSection::SourceOrigins),
+        Queues(QueueSection::BacksOff),
+        Lists(ListSection::Unstored),
+        machine_fields!(round, committed_to, shared),
+        consumer_fields!(one => one.leases.prepared; if !one.leases.prepared.is_empty()),
+    ]),
+];
+
+/// The last sections, which a snapshot of any version has only after a rescue.
+const RESCUE_SECTIONS: &[Section] = &[
+    machine_fields!(rescued_until),
+    Queues(QueueSection::Rescued),
+];
+
+fn sections_of(version: u8) -> impl Iterator<Item = &'static Section> {
+    let added = SECTIONS.iter().filter(move |(since, _)| *since <= version);
+    added.flat_map(|(_, sections)| *sections)
+}
+
+impl Section {
+    fn put(&self, machine: &SetMachine, out: &mut Vec<u8>) {
+        match *self {
+            Queues(section) => {
+                let queues = machine
+                    .queues
+                    .values()
+                    .filter(|queue| queue.has_section(section));
+                queues.clone().count().put(out);
+                for queue in queues {
+                    queue.id().put(out);
+                    queue.put_section(section, out);
+                }
+            }
+            Lists(section) => {
+                let all = machine
+                    .all_lists()
+                    .filter(|(_, lists)| lists.has_section(section));
+                all.clone().count().put(out);
+                for (queue, lists) in all {
+                    queue.put(out);
+                    lists.put_section(section, out);
+                }
+            }
+            State(put, _) => put(machine, out),
+        }
+    }
+
+    fn get(&self, machine: &mut SetMachine, from: &mut Reader<'_>) -> Result<(), CodecError> {
+        match *self {
+            Queues(section) => (0..from.varint()?).try_for_each(|_| {
+                let queue = machine.queues.get_mut(&QueueId::get(from)?);
+                queue
+                    .ok_or(CodecError::Inconsistent)?
+                    .get_section(section, &machine.context, from)
+            }),
+            Lists(section) => (0..from.varint()?).try_for_each(|_| {
+                machine
+                    .lists_mut(QueueId::get(from)?)
+                    .ok_or(CodecError::Inconsistent)?
+                    .0
+                    .get_section(section, from)
+            }),
+            State(_, get) => get(machine, from),
+        }
+    }
+}
+
+fn put_first(machine: &SetMachine, out: &mut Vec<u8>) {
+    let (context, mut totals) = (&machine.context, machine.context.totals);
+    context.consumers.put_around(&machine.moved, out);
+    context.live.buckets().put(out);
+    for word in totals.words() {
+        word.put(out);
+    }
+    context.store.next_id().put(out);
+}
+
+fn get_first(machine: &mut SetMachine, from: &mut Reader<'_>) -> Result<(), CodecError> {
+    let context = &mut machine.context;
+    (context.consumers, machine.moved) = ConsumerTable::get_around(from)?;
+    context.live = LiveMap::from_buckets(Stored::get(from)?);
+    for word in context.totals.words() {
+        *word = Stored::get(from)?;
+    }
+    context.store.get_mut().next_id = Stored::get(from)?;
+    Ok(())
+}
+
+/// Decodes the retained messages of deleted queues, and counts all retained messages.
+fn get_histories(machine: &mut SetMachine, from: &mut Reader<'_>) -> Result<(), CodecError> {
+    let context = &mut machine.context;
+    context.garbage.get_histories(from)?;
+    let levels = machine.queues.values().flat_map(|queue| queue.levels());
+    let retained = levels.filter_map(|level| Some(&level.history.as_ref()?.retained));
+    let all = retained.chain(context.garbage.histories());
+    for (messages, bytes) in all.map(StreamIndex::size) {
+        context.retained.count += messages;
+        context.retained.bytes += bytes;
+    }
+    Ok(())
+}
 
 impl SetMachine {
     /// Encodes the state. Pages are only referenced, so they must be kept for as long as the snapshot is needed.
     #[must_use]
     pub fn snapshot(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        out.extend_from_slice(MAGIC);
-        let first = self.level() == ClusterLevel::FIRST;
-        out.push(match self.level() {
-            ClusterLevel::FIRST => FIRST,
-            ClusterLevel::SECOND => SECOND,
-            ClusterLevel::THIRD => THIRD,
-            ClusterLevel::FOURTH => FOURTH,
-            ClusterLevel::FIFTH => FIFTH,
-            ClusterLevel::SIXTH => SIXTH,
-            ClusterLevel::SEVENTH => SEVENTH,
-            ClusterLevel::EIGHTH => EIGHTH,
-            _ => VERSION,
-        });
-        let context = &self.context;
-        self.index.put(&mut out);
-        context.now.put(&mut out);
-        self.pipes.put(&mut out);
-        self.queues.put(&mut out);
-        context.consumers.put_around(&self.moved, &mut out);
-        context.live.buckets().put(&mut out);
-        let mut totals = context.totals;
-        for word in totals.words() {
-            word.put(&mut out);
-        }
-        context.store.next_id().put(&mut out);
-        if !first {
-            self.level().0.put(&mut out);
-            let consumers = context.consumers.iter();
-            let in_flight = consumers.filter(|(_, consumer)| !consumer.in_flight.is_empty());
-            let in_flight: Vec<_> = in_flight.collect();
-            in_flight.len().put(&mut out);
-            for (id, consumer) in in_flight {
-                id.put(&mut out);
-                consumer.in_flight.0.put(&mut out);
-            }
-            self.put_queues(QueueSection::RetentionAndDeduplication, &mut out);
-            context.garbage.put_histories(&mut out);
-        }
-        if self.level() >= ClusterLevel::THIRD {
-            self.put_readers(&mut out);
-        }
-        if self.level() >= ClusterLevel::FOURTH {
-            self.put_queues(QueueSection::Received, &mut out);
-        }
-        if self.level() >= ClusterLevel::FIFTH {
-            self.put_grouped(&mut out);
-            self.put_read_ahead(&mut out);
-        }
-        if self.level() >= ClusterLevel::SIXTH {
-            self.put_sixth(&mut out);
-        }
-        if self.level() >= ClusterLevel::SEVENTH {
-            self.put_seventh(&mut out);
-        }
-        if self.level() >= ClusterLevel::EIGHTH {
-            self.put_eighth(&mut out);
-        }
-        if self.level() >= ClusterLevel::NINTH {
-            self.put_ninth(&mut out);
-        }
-        if self.rescued_until.is_some()
-            || self
-                .queues
-                .values()
-                .filter_map(|queue| queue.as_work())
-                .any(|queue| queue.has_raised_limits())
-        {
-            self.rescued_until.put(&mut out);
-            self.put_queues(QueueSection::Rescued, &mut out);
+        let version = version_at(self.level());
+        let mut out = [&MAGIC[..], &[version]].concat();
+        let mut work_queues = self.queues.values().filter_map(|queue| queue.as_work());
+        let is_rescued =
+            self.rescued_until.is_some() || work_queues.any(|queue| queue.has_raised_limits());
+        let rescue = RESCUE_SECTIONS.iter().filter(|_| is_rescued);
+        for section in sections_of(version).chain(rescue) {
+            section.put(self, &mut out);
         }
         let crc = crc32fast::hash(&out);
         out.extend_from_slice(&crc.to_le_bytes());
@@ -164,335 +325,41 @@ impl SetMachine {
         }
         let mut from = Reader::new(&body[MAGIC.len()..]).translating(relocation);
         let version = from.u8().map_err(|_| SnapshotError::Damaged)?;
-        if !(FIRST..=VERSION).contains(&version) {
+        if !(version_at(ClusterLevel::FIRST)..=version_at(ClusterLevel::NEWEST)).contains(&version)
+        {
             return Err(SnapshotError::Version { version });
         }
-        let mut machine = Self::decode(&mut from, pages).map_err(|_| SnapshotError::Damaged)?;
-        if version > FIRST {
-            let more = machine.get_second(&mut from);
-            more.map_err(|_| SnapshotError::Damaged)?;
-        }
-        if version > SECOND {
-            let readers = machine.get_readers(&mut from);
-            readers.map_err(|_| SnapshotError::Damaged)?;
-        }
-        if version > THIRD {
-            let received = machine.get_queues(QueueSection::Received, &mut from);
-            received.map_err(|_| SnapshotError::Damaged)?;
-        }
-        if version > FOURTH {
-            let grouped = machine.get_grouped(&mut from);
-            grouped.map_err(|_| SnapshotError::Damaged)?;
-        }
-        if version > GROUPS {
-            let ahead = machine.get_read_ahead(&mut from);
-            ahead.map_err(|_| SnapshotError::Damaged)?;
-        }
-        if version > FIFTH {
-            let sixth = machine.get_sixth(&mut from);
-            sixth.map_err(|_| SnapshotError::Damaged)?;
-        }
-        if version > SIXTH {
-            let seventh = machine.get_seventh(&mut from);
-            seventh.map_err(|_| SnapshotError::Damaged)?;
-        }
-        if version > SEVENTH {
-            let eighth = machine.get_eighth(&mut from);
-            eighth.map_err(|_| SnapshotError::Damaged)?;
-        }
-        if version > EIGHTH {
-            let ninth = machine.get_ninth(&mut from);
-            ninth.map_err(|_| SnapshotError::Damaged)?;
-        }
-        if !from.is_empty() {
-            let rescued = machine.get_rescued(&mut from);
-            rescued.map_err(|_| SnapshotError::Damaged)?;
-        }
-        machine.rearm();
-        machine.share_configs();
-        if from.is_empty() {
-            Ok(machine)
-        } else {
-            Err(SnapshotError::Damaged)
-        }
+        decode(version, &mut from, pages).map_err(|_| SnapshotError::Damaged)
     }
+}
 
-    fn share_configs(&mut self) {
-        let mut before: Option<&Queue> = None;
-        for queue in self.queues.values_mut() {
-            if let Some(before) = before {
-                queue.header_mut().share_config_of(before.header());
-            }
-            before = Some(queue);
+fn decode(
+    version: u8,
+    from: &mut Reader<'_>,
+    pages: Box<dyn Pages>,
+) -> Result<SetMachine, CodecError> {
+    let mut machine = SetMachine::new(pages);
+    sections_of(version).try_for_each(|section| section.get(&mut machine, from))?;
+    if !from.is_empty() {
+        RESCUE_SECTIONS
+            .iter()
+            .try_for_each(|section| section.get(&mut machine, from))?;
+    }
+    if !from.is_empty() {
+        return Err(CodecError::Inconsistent);
+    }
+    let timers = &mut machine.context.deadlines;
+    for (id, consumer) in machine.context.consumers.iter() {
+        timers.extend(consumer.armed.map(|at| (at, Timer::Leases(*id))));
+    }
+    timers.extend(machine.queues.values().flat_map(|queue| queue.deadlines()));
+    timers.extend(machine.context.garbage.deadline());
+    let mut before: Option<&Queue> = None;
+    for queue in machine.queues.values_mut() {
+        if let Some(before) = before {
+            queue.header_mut().share_config_of(before.header());
         }
+        before = Some(queue);
     }
-
-    fn decode(from: &mut Reader<'_>, pages: Box<dyn Pages>) -> Result<Self, CodecError> {
-        let mut machine = Self::new(pages);
-        machine.index = Stored::get(from)?;
-        machine.context.now = Stored::get(from)?;
-        machine.pipes = Stored::get(from)?;
-        machine.queues = Stored::get(from)?;
-        (machine.context.consumers, machine.moved) = ConsumerTable::get_around(from)?;
-        machine.context.live = LiveMap::from_buckets(Stored::get(from)?);
-        for word in machine.context.totals.words() {
-            *word = Stored::get(from)?;
-        }
-        machine.context.store.get_mut().next_id = Stored::get(from)?;
-        Ok(machine)
-    }
-
-    /// Decodes the section added in version 6 (feature level 2).
-    fn get_second(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
-        self.context.rules = Rules::at(ClusterLevel(Stored::get(from)?));
-        for _ in 0..from.varint()? {
-            let id = ConsumerId::get(from)?;
-            let consumer = self
-                .context
-                .consumers
-                .get_mut(&id)
-                .ok_or(CodecError::Inconsistent)?;
-            consumer.in_flight = InFlightRuns(Stored::get(from)?);
-        }
-        self.get_queues(QueueSection::RetentionAndDeduplication, from)?;
-        self.context.garbage.get_histories(from)?;
-        let levels = self.queues.values().flat_map(|queue| queue.levels());
-        let retained =
-            levels.filter_map(|level| level.history.as_ref().map(|history| &history.retained));
-        for (messages, bytes) in retained
-            .chain(self.context.garbage.histories())
-            .map(StreamIndex::size)
-        {
-            self.context.retained.count += messages;
-            self.context.retained.bytes += bytes;
-        }
-        Ok(())
-    }
-
-    /// Encodes one section of each queue that has it.
-    fn put_queues(&self, section: QueueSection, out: &mut Vec<u8>) {
-        let queues = || {
-            self.queues
-                .values()
-                .filter(|queue| queue.has_section(section))
-        };
-        queues().count().put(out);
-        for queue in queues() {
-            queue.id().put(out);
-            queue.put_section(section, out);
-        }
-    }
-
-    fn get_queues(
-        &mut self,
-        section: QueueSection,
-        from: &mut Reader<'_>,
-    ) -> Result<(), CodecError> {
-        for _ in 0..from.varint()? {
-            let queue = self
-                .queues
-                .get_mut(&QueueId::get(from)?)
-                .ok_or(CodecError::Inconsistent)?;
-            queue.get_section(section, &self.context, from)?;
-        }
-        Ok(())
-    }
-
-    fn put_readers(&self, out: &mut Vec<u8>) {
-        let consumers = self.context.consumers.iter();
-        let marked = consumers.filter(|(_, one)| one.read_only || one.keep_leases);
-        let marked = marked.map(|(id, one)| (*id, one.read_only, one.keep_leases));
-        marked.collect::<Vec<_>>().put(out);
-        self.put_queues(QueueSection::Readers, out);
-    }
-
-    fn get_readers(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
-        let marked: Vec<(ConsumerId, bool, bool)> = Stored::get(from)?;
-        for (id, read_only, keep_leases) in marked {
-            let consumer = self
-                .context
-                .consumers
-                .get_mut(&id)
-                .ok_or(CodecError::Inconsistent)?;
-            (consumer.read_only, consumer.keep_leases) = (read_only, keep_leases);
-        }
-        self.get_queues(QueueSection::Readers, from)
-    }
-
-    fn put_grouped(&self, out: &mut Vec<u8>) {
-        self.put_queues(QueueSection::Groups, out);
-        self.put_queues(QueueSection::Originals, out);
-    }
-
-    fn get_grouped(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
-        self.get_queues(QueueSection::Groups, from)?;
-        self.get_queues(QueueSection::Originals, from)
-    }
-
-    fn put_read_ahead(&self, out: &mut Vec<u8>) {
-        let consumers = self.context.consumers.iter();
-        let ahead = consumers.map(|(id, consumer)| (*id, consumer.read_ahead));
-        let ahead = ahead.filter(|(_, count)| *count > 0);
-        ahead.collect::<Vec<_>>().put(out);
-        self.put_queues(QueueSection::Unsent, out);
-    }
-
-    fn get_read_ahead(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
-        for (id, count) in Vec::<(ConsumerId, u32)>::get(from)? {
-            let consumer = self
-                .context
-                .consumers
-                .get_mut(&id)
-                .ok_or(CodecError::Inconsistent)?;
-            consumer.read_ahead = count;
-        }
-        self.get_queues(QueueSection::Unsent, from)
-    }
-
-    fn put_sixth(&self, out: &mut Vec<u8>) {
-        self.pipes.put_epochs(out);
-        self.put_queues(QueueSection::Partition, out);
-        self.put_queues(QueueSection::DeduplicationGaps, out);
-        self.put_queues(QueueSection::Pause, out);
-        let consumers = self.context.consumers.iter();
-        let purged = consumers.map(|(id, consumer)| (*id, consumer.purged_unsent));
-        let purged = purged.filter(|(_, count)| *count > 0);
-        purged.collect::<Vec<_>>().put(out);
-        self.put_queues(QueueSection::FairQueuing, out);
-        self.put_queues(QueueSection::Pool, out);
-        self.forwarded.to_stored().put(out);
-        self.put_queues(QueueSection::StreamTracking, out);
-        self.context.annotations.put(out);
-    }
-
-    fn get_sixth(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
-        self.pipes.get_epochs(from)?;
-        self.get_queues(QueueSection::Partition, from)?;
-        self.get_queues(QueueSection::DeduplicationGaps, from)?;
-        self.get_queues(QueueSection::Pause, from)?;
-        for _ in 0..from.varint()? {
-            let consumer = self.context.consumers.get_mut(&ConsumerId::get(from)?);
-            consumer.ok_or(CodecError::Inconsistent)?.purged_unsent = Stored::get(from)?;
-        }
-        self.get_queues(QueueSection::FairQueuing, from)?;
-        self.get_queues(QueueSection::Pool, from)?;
-        self.forwarded = ForwardedMessages::from_stored(Stored::get(from)?);
-        self.get_queues(QueueSection::StreamTracking, from)?;
-        self.context.annotations = Stored::get(from)?;
-        Ok(())
-    }
-
-    fn put_seventh(&self, out: &mut Vec<u8>) {
-        let consumers = self.context.consumers.iter();
-        let announced = consumers.map(|(id, consumer)| (*id, consumer.announced));
-        let announced = announced.filter(|(_, until)| *until > 0);
-        announced.collect::<Vec<_>>().put(out);
-        self.deleted.put(out);
-        self.detached.put(out);
-        self.put_lists(ListSection::Details, out);
-        self.put_queues(QueueSection::PoolTerms, out);
-        self.put_queues(QueueSection::SortedPages, out);
-        self.context.garbage.purged_pages().put(out);
-        self.context.store.growth().put(out);
-        self.required_epoch.put(out);
-        self.context.unfinished.put(out);
-        self.put_queues(QueueSection::Abandoned, out);
-        self.budget_shares.put(out);
-        self.put_queues(QueueSection::Overhead, out);
-        self.put_queues(QueueSection::SortedBacklog, out);
-        self.put_queues(QueueSection::DeliveryLimits, out);
-        self.put_queues(QueueSection::MessageKeys, out);
-        self.put_queues(QueueSection::ExchangeCaches, out);
-        self.transfers.put(out);
-        self.context.tier.put(out);
-        self.put_queues(QueueSection::Moved, out);
-        self.put_queues(QueueSection::Mqtt, out);
-    }
-
-    fn get_seventh(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
-        for _ in 0..from.varint()? {
-            let consumer = self.context.consumers.get_mut(&ConsumerId::get(from)?);
-            consumer.ok_or(CodecError::Inconsistent)?.announced = Stored::get(from)?;
-        }
-        self.deleted = Stored::get(from)?;
-        self.detached = Stored::get(from)?;
-        self.get_lists(ListSection::Details, from)?;
-        self.get_queues(QueueSection::PoolTerms, from)?;
-        self.get_queues(QueueSection::SortedPages, from)?;
-        self.context.garbage.add_pages(Vec::get(from)?);
-        self.context.store.get_mut().growth = Stored::get(from)?;
-        self.required_epoch = Stored::get(from)?;
-        self.context.unfinished = Stored::get(from)?;
-        self.get_queues(QueueSection::Abandoned, from)?;
-        self.budget_shares = u32::get(from)?.max(IndexBudget::SHARES_MIN);
-        self.get_queues(QueueSection::Overhead, from)?;
-        self.get_queues(QueueSection::SortedBacklog, from)?;
-        self.get_queues(QueueSection::DeliveryLimits, from)?;
-        self.get_queues(QueueSection::MessageKeys, from)?;
-        self.get_queues(QueueSection::ExchangeCaches, from)?;
-        self.transfers = Stored::get(from)?;
-        self.context.tier = Stored::get(from)?;
-        self.get_queues(QueueSection::Moved, from)?;
-        self.get_queues(QueueSection::Mqtt, from)
-    }
-
-    fn put_eighth(&self, out: &mut Vec<u8>) {
-        self.put_queues(QueueSection::Movers, out);
-        self.put_queues(QueueSection::Sources, out);
-        self.put_lists(ListSection::Sources, out);
-        self.staged.put(out);
-        self.context.tier.ownership.put(out);
-    }
-
-    fn get_eighth(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
-        self.get_queues(QueueSection::Movers, from)?;
-        self.get_queues(QueueSection::Sources, from)?;
-        self.get_lists(ListSection::Sources, from)?;
-        self.staged = Stored::get(from)?;
-        self.context.tier.ownership = Stored::get(from)?;
-        Ok(())
-    }
-
-    fn put_ninth(&self, out: &mut Vec<u8>) {
-        self.put_queues(QueueSection::SourceOrigins, out);
-        self.put_queues(QueueSection::BacksOff, out);
-        self.put_lists(ListSection::Unstored, out);
-        self.round.put(out);
-        self.committed_to.put(out);
-        self.shared.put(out);
-        let consumers = self.context.consumers.iter();
-        let prepared = consumers.filter(|(_, one)| !one.leases.prepared.is_empty());
-        let prepared: Vec<_> = prepared.collect();
-        prepared.len().put(out);
-        for (id, consumer) in prepared {
-            id.put(out);
-            consumer.leases.prepared.put(out);
-        }
-    }
-
-    fn get_ninth(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
-        self.get_queues(QueueSection::SourceOrigins, from)?;
-        self.get_queues(QueueSection::BacksOff, from)?;
-        self.get_lists(ListSection::Unstored, from)?;
-        (self.round, self.committed_to, self.shared) = Stored::get(from)?;
-        for _ in 0..from.varint()? {
-            let consumer = self.context.consumers.get_mut(&ConsumerId::get(from)?);
-            consumer.ok_or(CodecError::Inconsistent)?.leases.prepared = Stored::get(from)?;
-        }
-        Ok(())
-    }
-
-    fn get_rescued(&mut self, from: &mut Reader<'_>) -> Result<(), CodecError> {
-        self.rescued_until = Stored::get(from)?;
-        self.get_queues(QueueSection::Rescued, from)
-    }
-
-    fn rearm(&mut self) {
-        let timers = &mut self.context.deadlines;
-        for (id, consumer) in self.context.consumers.iter() {
-            timers.extend(consumer.armed.map(|at| (at, Timer::Leases(*id))));
-        }
-        timers.extend(self.queues.values().flat_map(|queue| queue.deadlines()));
-        timers.extend(self.context.garbage.deadline());
-    }
+    Ok(machine)
 }
