@@ -254,7 +254,9 @@ pub fn transactions_forgotten(world: &World) -> Result<(), String> {
 /// Checks that no queue remembers a source of forwarded messages. One from before feature level 9 has no origin, and stays for a week.
 pub fn sources_forgotten(world: &World) -> Result<(), String> {
     check_replicas(world, |machine| {
-        let mut sources = machine.idle_sources(Timestamp(u64::MAX), 0, usize::MAX);
+        let mut sources = machine
+            .view()
+            .idle_sources(Timestamp(u64::MAX), 0, usize::MAX);
         sources.retain(|_, origins| !origins.is_empty());
         (!sources.is_empty()).then(|| format!("remembers the sources {sources:x?}"))
     })
@@ -298,6 +300,7 @@ fn check_empty(world: &World, at: usize, cluster: &Cluster) -> Result<(), String
         let left = handle.with(|replica| {
             let machine = replica.machine();
             let mut queues = machine
+                .view()
                 .queues()
                 .filter(|(queue, _)| !unserved.contains(&Some(*queue)));
             let (queue, left) = queues.find(|(_, counts)| {
@@ -338,7 +341,7 @@ fn describe_pipes(world: &World, set: SetId) -> String {
 /// Describes the consumers that hold messages of a broker set, for error messages.
 fn describe_holders(machine: &SetMachine) -> String {
     let mut out = String::new();
-    for (node, incarnation) in machine.holders() {
+    for (node, incarnation) in machine.view().holders() {
         for ((session, consumer), held) in machine.held(PipeId { node, incarnation }) {
             out += &format!("{node}.{incarnation} {session:?} {consumer:?} {held:?}; ");
         }

@@ -47,7 +47,7 @@ type Queues = BTreeMap<QueueId, (bool, bool)>;
 
 /// Reads the queues of a set of which this node has a replica.
 pub(super) fn queues_of(handle: &SetHandle) -> Queues {
-    let queues = handle.with(|replica| replica.machine().part_flags().collect());
+    let queues = handle.with(|replica| replica.machine().view().part_flags().collect());
     queues.unwrap_or_default()
 }
 

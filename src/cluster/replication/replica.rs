@@ -261,7 +261,7 @@ impl SetReplica {
     pub fn set_leadership(&mut self, leading: bool) {
         self.leading = leading;
         if leading {
-            for (list, _) in self.machine.outgoing() {
+            for (list, _) in self.machine.lists().outgoing() {
                 self.leader_effects.outgoing.report(self.set, list);
             }
         }

@@ -259,7 +259,7 @@ impl SetHandle {
             };
             let is_empty = || {
                 let replica = replica.lock();
-                replica.machine().has_nothing_to_get(queue) && !replica.has_deadline_soon()
+                replica.machine().view().has_nothing_to_get(queue) && !replica.has_deadline_soon()
             };
             !outbox.is_busy() && is_empty() && group.is_up_to_date() && is_empty()
         })
@@ -273,7 +273,7 @@ impl SetHandle {
         let mut after = None;
         std::iter::from_fn(move || {
             let chunk = self.with(|replica| {
-                let queue_stats = replica.machine().stats_after(after);
+                let queue_stats = replica.machine().view().stats_after(after);
                 queue_stats.take(STATS_CHUNK_SIZE.get()).collect::<Vec<_>>()
             })?;
             after = Some(chunk.last()?.0);

@@ -77,7 +77,12 @@ impl TestSet {
     }
 
     fn ready(&self) -> u64 {
-        self.replica.machine().queue_stats(QUEUE).unwrap().ready
+        self.replica
+            .machine()
+            .view()
+            .queue_stats(QUEUE)
+            .unwrap()
+            .ready
     }
 }
 

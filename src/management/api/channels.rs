@@ -155,7 +155,7 @@ fn record(api: &Api, id: QueueId) -> Option<QueueRecord> {
 /// Returns the queue's single active consumer, if it has one and this node has a replica.
 fn active_consumer(api: &Api, record: &QueueRecord) -> Option<ConsumerId> {
     let handle = api.node.cluster.set(record.set())?;
-    let stats = handle.with(|replica| replica.machine().queue_stats(record.id));
+    let stats = handle.with(|replica| replica.machine().view().queue_stats(record.id));
     stats.flatten()?.active
 }
 
@@ -167,7 +167,8 @@ fn lag(api: &Api, record: &QueueRecord, consumer: ConsumerId) -> (Option<u64>, O
     sets.insert(record.set());
     for set in sets {
         let handle = api.node.cluster.set(set);
-        let held = handle.and_then(|set| set.with(|replica| replica.machine().unsettled(consumer)));
+        let held =
+            handle.and_then(|set| set.with(|replica| replica.machine().view().unsettled(consumer)));
         if let Some((held, first)) = held.flatten() {
             *count.get_or_insert(0) += held;
             let arrived = first.and_then(|entry| api.doctor.trends.entry_time(set, entry));

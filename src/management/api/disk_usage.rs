@@ -37,7 +37,7 @@ impl SetDiskUsage {
         let (stored, messages, recent_messages) = handle.with(|replica| {
             let (machine, live) = (replica.machine(), replica.machine().live());
             (
-                machine.stored_bytes(),
+                machine.view().stored_bytes(),
                 live.total(),
                 live.count(old.end, u64::MAX),
             )

@@ -44,7 +44,7 @@ async fn read_head(
 ) -> Option<QueueHead> {
     let mut timestamp = None;
     for position in handle
-        .with(|replica| replica.machine().head_messages(queue))?
+        .with(|replica| replica.machine().view().head_messages(queue))?
         .ok()?
         .into_iter()
         .flatten()
@@ -72,7 +72,7 @@ async fn scan(api: &Api) {
                 .filter(|(_, stats, _)| stats.ready + stats.unsettled > 0)
             {
                 let config = handle
-                    .with(|replica| replica.machine().queue_config(queue).cloned())
+                    .with(|replica| replica.machine().view().queue_config(queue).cloned())
                     .flatten();
                 let Some(config) = config.filter(|config| config.stream.is_none()) else {
                     continue;

@@ -223,13 +223,14 @@ fn read_local(api: &Api, set: SetId, queues: &[QueueId]) -> Option<Vec<(PartStat
         handle.with(|replica| {
             let machine = replica.machine();
             for queue in chunk {
-                let stats = machine.queue_stats(*queue).unwrap_or_default();
-                let flow = machine.queue_counters(*queue).unwrap_or_default();
-                let disk = usage.map(|usage| usage.share_of(machine.stored_bytes_of(*queue)));
+                let stats = machine.view().queue_stats(*queue).unwrap_or_default();
+                let flow = machine.view().queue_counters(*queue).unwrap_or_default();
+                let disk =
+                    usage.map(|usage| usage.share_of(machine.view().stored_bytes_of(*queue)));
                 let part = (
                     stats,
                     flow,
-                    machine.consumer_capacity(*queue, now),
+                    machine.view().consumer_capacity(*queue, now),
                     disk.unwrap_or_default(),
                     api.head_timestamps
                         .of(set, *queue)
@@ -245,8 +246,8 @@ fn read_local(api: &Api, set: SetId, queues: &[QueueId]) -> Option<Vec<(PartStat
 /// Returns whether this node has a replica of the queue's partition in `set`, and that partition is held.
 pub fn is_held(cluster: &Cluster, set: SetId, queue: QueueId) -> bool {
     let handle = cluster.set(set);
-    let status =
-        handle.and_then(|handle| handle.with(|replica| replica.machine().part_status(queue)));
+    let status = handle
+        .and_then(|handle| handle.with(|replica| replica.machine().view().part_status(queue)));
     status.flatten().is_some_and(|status| status.held)
 }
 

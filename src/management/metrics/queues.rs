@@ -80,7 +80,7 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
                 ready_bytes += totals.ready_bytes;
                 unsettled_bytes += totals.unsettled_bytes;
                 for id in counted_elsewhere {
-                    if let Some(partition) = replica.machine().queue_stats(id) {
+                    if let Some(partition) = replica.machine().view().queue_stats(id) {
                         queues -= 1;
                         consumers -= u64::from(partition.consumers);
                     }
@@ -147,10 +147,11 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
             let capacities = handle.with(|replica| {
                 let (machine, now) = (replica.machine(), WallClock.now());
                 let led = batch.iter().filter(|_| is_leader);
-                let disk = |id| usage.map(|usage| usage.share_of(machine.stored_bytes_of(id)));
+                let disk =
+                    |id| usage.map(|usage| usage.share_of(machine.view().stored_bytes_of(id)));
                 led.map(|(id, ..)| {
                     (
-                        machine.consumer_capacity(*id, now),
+                        machine.view().consumer_capacity(*id, now),
                         disk(*id).unwrap_or_default(),
                     )
                 })

@@ -352,7 +352,7 @@ fn leases(text: &mut MetricsWriter, state: &MetricsState) {
     let help = "Dead letters, due messages of delayed exchanges and committed publishes that wait to be forwarded";
     text.raw_family("leveret_set_messages_outgoing", FamilyKind::Gauge, help);
     for (set, handle) in state.node.cluster.sets() {
-        if let Some(count) = handle.with(|replica| replica.machine().count_outgoing()) {
+        if let Some(count) = handle.with(|replica| replica.machine().lists().count_outgoing()) {
             text.sample(&label(set), count);
         }
     }

@@ -190,8 +190,9 @@ impl PageReader<'_> {
 
     fn runs(&self, skip: u64, max: u64) -> Result<(Vec<BrowsedRun>, u64), BrokerError> {
         let (queue, state) = (self.queue, self.query.state);
-        let list =
-            |machine: &leveret_queue::set::SetMachine| machine.browse(queue, state, skip, max);
+        let list = |machine: &leveret_queue::set::SetMachine| {
+            machine.view().browse(queue, state, skip, max)
+        };
         let seen = self.handle.with(|replica| list(replica.machine()));
         let seen = seen.ok_or_else(BrokerError::shutdown)?.map_err(|error| {
             let text = format!("failed to read the queue's index: {error}");

@@ -265,7 +265,7 @@ impl Attempt<'_> {
         }
         let recorded = || {
             self.handle
-                .with(|replica| replica.machine().dead_letter_accepted_by(letter))
+                .with(|replica| replica.machine().lists().dead_letter_accepted_by(letter))
         };
         self.retried
             .get(&letter.id)

@@ -35,6 +35,7 @@ pub(super) fn is_at_least_once(handle: &SetHandle, queue: QueueId) -> bool {
     handle.with(|replica| {
         replica
             .machine()
+            .view()
             .queue_config(queue)
             .is_some_and(|config| config.at_least_once)
     }) == Some(true)

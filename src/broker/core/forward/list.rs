@@ -176,6 +176,7 @@ impl ListForwarder {
         let Some(Ok(mut batch)) = handle.with(|replica| {
             replica
                 .machine()
+                .lists()
                 .outgoing_batch(self.list, after, self.batch_max)
         }) else {
             drop(queue_use);
@@ -261,7 +262,7 @@ impl ListForwarder {
         };
         let is_full_in = |set| {
             let handle = self.node.cluster.set(set)?;
-            handle.with(|replica| replica.machine().is_full_for(queue, letter.size))
+            handle.with(|replica| replica.machine().view().is_full_for(queue, letter.size))
         };
         (self.node.record_of(queue)).is_some_and(|record| {
             record
@@ -424,6 +425,7 @@ pub(super) fn led_ids(handle: &SetHandle, list: OutgoingList) -> Option<(u64, u6
     handle.with(|replica| {
         replica
             .machine()
+            .lists()
             .outgoing_ids(list)
             .filter(|_| replica.is_leader())
     })?

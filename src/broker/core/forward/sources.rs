@@ -52,7 +52,10 @@ async fn forget_next(node: &Broker, handle: &SetHandle, after: u128) -> Option<(
         let machine = replica.machine();
         let now = machine.clock().plus(in_ms(replica.since_last_entry()));
         let since = now.minus(in_ms(IDLE.get()));
-        (since, machine.idle_sources(since, after, SOURCES_MAX.get()))
+        (
+            since,
+            machine.view().idle_sources(since, after, SOURCES_MAX.get()),
+        )
     })?;
     let last = *idle.last_key_value()?.0;
     ask(node, own, &Command::BARRIER).await?;

@@ -164,7 +164,7 @@ impl Broker {
             .into_iter()
             .filter_map(|((set, list), (obstacle, since))| {
                 let messages = self.cluster.set(set)?.with(|replica| {
-                    let count = replica.machine().outgoing_count(list);
+                    let count = replica.machine().lists().outgoing_count(list);
                     (count > 0 && replica.is_leader()).then_some(count)
                 })??;
                 Some(HeldUpList {

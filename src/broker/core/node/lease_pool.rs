@@ -94,6 +94,7 @@ impl Broker {
         let accepts = handle.with(|replica| {
             replica
                 .machine()
+                .view()
                 .can_open_pool(queue, self.cluster.pipe(), backlog_for)
         });
         // A node without a replica can only try.

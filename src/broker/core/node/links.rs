@@ -32,7 +32,7 @@ impl Broker {
     pub fn queue_demand(&self, queue: QueueId, set: SetId) -> Option<QueueDemand> {
         self.cluster
             .set(set)?
-            .with(|replica| replica.machine().queue_demand(queue))?
+            .with(|replica| replica.machine().view().queue_demand(queue))?
     }
 
     /// Waits until every node routes by the current topology, and the queue has stored what they routed to it earlier. Only the topology's

@@ -33,7 +33,14 @@ impl Broker {
         let Some(local) = self.cluster.set(self.cluster.local()) else {
             return;
         };
-        let ids = local.with(|replica| replica.machine().part_flags().map(|(id, _)| id).collect());
+        let ids = local.with(|replica| {
+            replica
+                .machine()
+                .view()
+                .part_flags()
+                .map(|(id, _)| id)
+                .collect()
+        });
         let mut lost: HashSet<QueueId> = ids.unwrap_or_default();
         // The record of each of these queues was created before the queue. A lease does not prove that this node has it.
         while !lost.is_empty() && !self.cluster.try_sync_topology().await {

@@ -217,7 +217,7 @@ impl Broker {
     ) -> Option<T> {
         self.cluster
             .set(set)?
-            .with(|replica| replica.machine().mqtt_shard(shard).map(read))?
+            .with(|replica| replica.machine().view().mqtt_shard(shard).map(read))?
     }
 
     /// Returns a receiver that is closed when a shard in this node's replica of a broker set next gets a duty.
@@ -240,6 +240,7 @@ impl Broker {
         self.cluster.set(set)?.with(|replica| {
             Some(replica.machine())
                 .filter(|machine| machine.applied_index() >= index)?
+                .view()
                 .view_mqtt_shard(shard, query)
         })?
     }

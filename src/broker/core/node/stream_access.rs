@@ -77,7 +77,7 @@ impl Broker {
     ) -> Option<Option<StreamView>> {
         let handle = self.cluster.set(set)?;
         let (view, appended) = handle.with(|replica| {
-            let view = replica.machine().view_stream(query).ok()?;
+            let view = replica.machine().view().view_stream(query).ok()?;
             let must_wait = waits && view.as_ref().is_some_and(|view| view.runs.is_empty());
             Some((view, must_wait.then(|| replica.watch_stream(query.queue))))
         })??;
@@ -85,7 +85,7 @@ impl Broker {
             return Some(view);
         };
         drop(timeout(WAIT_MAX, appended.changed()).await);
-        handle.with(|replica| replica.machine().view_stream(query).ok())?
+        handle.with(|replica| replica.machine().view().view_stream(query).ok())?
     }
 
     /// Returns the answer to another node's query, or `None` if the request is not one. The answer is empty if this node cannot help.

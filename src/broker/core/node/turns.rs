@@ -48,7 +48,7 @@ impl Broker {
         );
         let read = || {
             handle.with(|replica| {
-                replica.machine().is_active_consumer(
+                replica.machine().view().is_active_consumer(
                     queue,
                     ConsumerId(query.consumer),
                     SessionId(query.session),

@@ -92,7 +92,7 @@ impl Controller {
     fn nodes_to_check(&self, handle: &SetHandle) -> BTreeMap<NodeId, u64> {
         let found = handle.with(|replica| {
             let machine = replica.machine();
-            (machine.holders(), machine.known_nodes())
+            (machine.view().holders(), machine.known_nodes())
         });
         let (holders, known) = found.unwrap_or_default();
         let has_left = |node: &NodeId| {
@@ -118,7 +118,7 @@ impl Controller {
         let failed = self.cluster.health().failed();
         reported.retain(|(_, node, failure)| failed.get(node) == Some(failure));
         for (set, handle) in self.led_sets().take_while(|_| !failed.is_empty()) {
-            let holders = handle.with(|replica| replica.machine().holders());
+            let holders = handle.with(|replica| replica.machine().view().holders());
             for (node, holding) in holders.unwrap_or_default() {
                 if let Some(&(incarnation, failure)) = failed.get(&node)
                     // A transfer can bring further consumers of a dead node.

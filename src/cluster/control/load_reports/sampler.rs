@@ -134,7 +134,8 @@ impl Counters {
         queues.truncate(BUSIEST_QUEUES);
         handle.with(|replica| {
             for load in &mut queues {
-                load.has_exclusive_consumer = replica.machine().has_exclusive_consumer(load.queue);
+                load.has_exclusive_consumer =
+                    replica.machine().view().has_exclusive_consumer(load.queue);
             }
         });
         let stats = log.stats();

@@ -236,8 +236,9 @@ impl Mover {
     /// Returns whether a local replica shows that older messages are waiting. Unlike a survey, this writes no log.
     fn shows_older_backlog(&self, queue: QueueId, sets: &[SetId]) -> bool {
         let shows_backlog = |machine: &SetMachine| {
-            machine.shows_released_backlog(queue)
+            machine.view().shows_released_backlog(queue)
                 && machine
+                    .view()
                     .part_status(queue)
                     .is_some_and(|part| part.sealed || part.held)
         };

@@ -44,7 +44,7 @@ fn drains_in(record: &QueueRecord, set: SetId) -> bool {
 /// Returns whether a partition has messages, or `None` if this node has no replica of its broker set.
 pub(crate) fn has_messages(handle: &SetHandle, queue: QueueId) -> Option<bool> {
     handle.with(|replica| {
-        let stats = replica.machine().queue_stats(queue);
+        let stats = replica.machine().view().queue_stats(queue);
         stats.is_some_and(|stats| {
             stats.ready + stats.unsettled + stats.delayed + stats.dead_letters + stats.retained > 0
         })

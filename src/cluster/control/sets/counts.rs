@@ -65,7 +65,7 @@ impl Cluster {
             .ok()?;
         has_caught_up.then_some(())?;
         handle.with(|replica| {
-            let counts = replica.machine().counts_without_touch(queue);
+            let counts = replica.machine().view().counts_without_touch(queue);
             counts.filter(|_| !replica.has_deadline_soon())
         })?
     }

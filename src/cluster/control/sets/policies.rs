@@ -292,7 +292,7 @@ async fn find_differences(
     for chunk in wanted.chunks(CHUNK_SIZE.get()) {
         handle.with(|replica| {
             let differs = |(queue, config): &&(QueueId, QueueConfig)| {
-                let known = replica.machine().queue_config(*queue);
+                let known = replica.machine().view().queue_config(*queue);
                 known.is_some_and(|known| known != config)
             };
             differing.extend(chunk.iter().filter(differs).map(|(queue, _)| *queue));

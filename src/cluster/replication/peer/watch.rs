@@ -165,7 +165,7 @@ impl Watch {
                 && delivery.redelivered
                 && let Some(Some((queue, annotated))) = self
                     .handle
-                    .with(|replica| replica.machine().annotations_of(delivery))
+                    .with(|replica| replica.machine().view().annotations_of(delivery))
             {
                 events.extend(annotated.into_iter().map(|(position, added)| {
                     (PipeEvent::Annotations(queue, position, added), Bytes::new())

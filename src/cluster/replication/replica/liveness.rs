@@ -67,7 +67,7 @@ impl SnapshotState {
         {
             return Ok(runs);
         }
-        let (runs, passed) = self.machine.search_live(first, last)?;
+        let (runs, passed) = self.machine.messages().search_live(first, last)?;
         self.passed.set(self.passed.get() + passed);
         Ok(runs)
     }

@@ -126,7 +126,7 @@ impl PositionIndex {
                 part.tail.clear();
             }
         };
-        machine.visit_references(0, last, add).ok()?;
+        machine.messages().visit_references(0, last, add).ok()?;
         (!has_failed).then_some(Self { file, parts })
     }
 
@@ -216,7 +216,8 @@ mod test {
             Vec::from_iter(runs.iter().map(|live| (live.run, live.size, live.lane)))
         };
         for (first, last) in [(0, 5001), (2, 2), (100, 3000), (4000, 9000)] {
-            let searched = in_delivery_order(machine.live_positions(first, last).unwrap());
+            let searched =
+                in_delivery_order(machine.messages().live_positions(first, last).unwrap());
             assert_eq!(
                 in_delivery_order(index.live_runs(first, last).unwrap()),
                 searched

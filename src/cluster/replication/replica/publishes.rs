@@ -28,7 +28,7 @@ impl SetReplica {
         };
         let counts_whole = match run {
             Some(open) if open.messages.queue == queue => open.counts_whole,
-            _ => self.machine.counts_whole_messages(queue),
+            _ => self.machine.view().counts_whole_messages(queue),
         };
         let enqueue = Enqueue {
             queue,
@@ -73,7 +73,7 @@ impl SetReplica {
         if applied == Applied::Done {
             self.report_if_dropped(source, 1, publish.queues());
             for queue in queues {
-                let size = size_of(self.machine.counts_whole_messages(queue));
+                let size = size_of(self.machine.view().counts_whole_messages(queue));
                 let enqueue = Enqueue {
                     queue,
                     size,

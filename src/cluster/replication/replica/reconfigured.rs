@@ -17,9 +17,9 @@ impl SetReplica {
         source: Source,
         command: Command,
     ) -> Applied {
-        let before = self.machine.queue_config(queue).cloned();
+        let before = self.machine.view().queue_config(queue).cloned();
         let applied = self.machine.apply(source, command, &mut self.effects);
-        if self.machine.queue_config(queue) != before.as_ref() {
+        if self.machine.view().queue_config(queue) != before.as_ref() {
             self.reconfigured.get_mut().insert(queue);
         }
         applied

@@ -152,7 +152,7 @@ fn direct_reply_is_passed_on_once_and_leaves_nothing_that_a_repair_could_delete(
     publish(&set.other, &[QueueId::DIRECT_REPLIES], b"first");
     let batch = set.commit(OTHER);
     set.apply(&batch);
-    assert_eq!(set.replica.machine().part_flags().count(), 0);
+    assert_eq!(set.replica.machine().view().part_flags().count(), 0);
 
     set.own.push(&Command::delete(QueueId::DIRECT_REPLIES));
     set.commit(OWN);

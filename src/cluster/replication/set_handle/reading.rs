@@ -174,11 +174,17 @@ impl SetHandle {
         first: Position,
         count: u32,
     ) -> std::collections::BTreeMap<Position, leveret_queue::set::Annotations> {
-        self.with(|replica| replica.machine().annotations().of(queue, first, count))
-            .unwrap_or_else(|| match self {
-                Self::Remote { remote, .. } => remote.annotations.lock().of(queue, first, count),
-                _ => std::collections::BTreeMap::new(),
-            })
+        self.with(|replica| {
+            replica
+                .machine()
+                .view()
+                .annotations()
+                .of(queue, first, count)
+        })
+        .unwrap_or_else(|| match self {
+            Self::Remote { remote, .. } => remote.annotations.lock().of(queue, first, count),
+            _ => std::collections::BTreeMap::new(),
+        })
     }
 
     /// Returns a payload that holds these messages, from memory, from disk, or else from another replica.

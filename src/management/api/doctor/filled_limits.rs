@@ -41,7 +41,7 @@ impl FilledLimits {
         let findings = partitions.into_iter().filter_map(|(set, queue)| {
             let stats = cluster
                 .set(set)?
-                .with(|replica| replica.machine().queue_stats(queue))??;
+                .with(|replica| replica.machine().view().queue_stats(queue))??;
             let (title, kind) = cluster.topology().read(|topology| {
                 let record = topology.queue_by_id(queue)?;
                 (!record.is_paused()).then(|| (record.title(), record.kind))

@@ -398,7 +398,7 @@ fn growing_queues(api: &Api, threshold: Duration) -> Vec<GrowingQueue> {
                 let record = topology.queue_by_id(queue)?;
                 (record.kind != QueueKind::Stream).then(|| (record.title(), record.is_paused()))
             })?;
-            let stats = handle.with(|replica| replica.machine().queue_stats(queue));
+            let stats = handle.with(|replica| replica.machine().view().queue_stats(queue));
             // A backlog is the purpose of a delivery limit. Without consumers, the limit of one group does not explain it.
             let stats = stats.flatten().filter(|stats| {
                 paused

@@ -210,7 +210,9 @@ impl Trends {
         }
         let entries = handle.with(|replica| {
             let machine = replica.machine();
-            let entries = queues.iter().map(|(queue, ..)| machine.oldest(*queue));
+            let entries = queues
+                .iter()
+                .map(|(queue, ..)| machine.view().oldest(*queue));
             entries.collect::<Vec<_>>()
         });
         self.entry_times(set, &entries.unwrap_or_else(|| vec![None; queues.len()]))

@@ -29,9 +29,9 @@ pub mod tier;
 pub use consumers::{AnnotatedMessages, HeldMessages, receiver_of};
 pub use index::{ClockShift, IndexBudget, LiveMap, MemoryPages, PageError, Pages};
 pub use machine::{
-    Applied, BrowsedRun, ConsumerCapacity, CopyProgress, FoundRuns, LiveSearchError, MessageState,
-    PendingTransfer, QueueDemand, ReadFrom, RescuedState, SetMachine, SnapshotError, StreamQuery,
-    StreamRun, StreamView, TransferPlan, TransferStep,
+    Applied, BrowsedRun, ConsumerCapacity, CopyProgress, FoundRuns, LiveMessages, LiveSearchError,
+    MessageState, OutgoingView, PendingTransfer, QueueDemand, QueueView, ReadFrom, RescuedState,
+    SetMachine, SnapshotError, StreamQuery, StreamRun, StreamView, TransferPlan, TransferStep,
 };
 pub use model::{
     Annotations, AnnotationsFormat, CachedKey, Command, Commit, CommitConditions, CommitRefusal,

@@ -85,6 +85,7 @@ impl GetHolder {
             let ready = handle.with(|replica| {
                 replica
                     .machine()
+                    .view()
                     .ready_from_pooled(queue, io.node.cluster.pipe(), no)
             });
             ready.unwrap_or(0)
@@ -102,6 +103,7 @@ impl GetHolder {
                 if handle.with(|replica| {
                     replica
                         .machine()
+                        .view()
                         .can_refill_pool(queue, io.node.cluster.pipe(), next)
                 }) == Some(true) =>
             {

@@ -146,8 +146,11 @@ impl Mover {
                 epoch: group.epoch(),
                 applied: machine.applied_index(),
                 clock,
-                queue_bytes: machine.stored_bytes_of(queue),
-                ready: machine.queue_stats(queue).map_or(0, |stats| stats.ready),
+                queue_bytes: machine.view().stored_bytes_of(queue),
+                ready: machine
+                    .view()
+                    .queue_stats(queue)
+                    .map_or(0, |stats| stats.ready),
                 ..SourceReport::default()
             };
             let plan = after.map(|after| {

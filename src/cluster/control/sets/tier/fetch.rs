@@ -116,6 +116,7 @@ impl TierLeader {
     async fn locate_next(&self, queue: QueueId, bytes: u64) -> Result<Vec<ObjectRuns>, TierError> {
         self.query(move |machine| {
             machine
+                .view()
                 .next_portion(queue, bytes)
                 .map(|runs| machine.tier().locate(&runs))
         })

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use super::SetMachine;
 use super::work_queue_mut;
 use crate::set::consumers::AnnotatedMessages;
+use crate::set::machine::parts::{Deliveries, QueueView};
 use crate::set::model::{Annotations, Delivery};
 use leveret_base::{ConsumerId, Position, QueueId};
 
-impl SetMachine {
+impl Deliveries<'_> {
     pub(super) fn annotate(&mut self, id: ConsumerId, no: u64, added: Annotations) {
-        let context = &mut self.context;
+        let context = &mut *self.context;
         // Messages also leave by expiry, purges and dead-lettering. Their annotations are removed here.
         while context
             .annotations
@@ -35,22 +35,24 @@ impl SetMachine {
             .get(&id)
             .filter(|consumer| !(consumer.read_only || consumer.is_get_holder()))
             && let Some(position) = consumer.leases.position(no)
-            && let Some(queue) = work_queue_mut(&mut self.queues, consumer.queue)
+            && let Some(queue) = work_queue_mut(self.queues, consumer.queue)
         {
             queue.delay_requeue(position, self.context.now.plus(delay));
         }
     }
+}
 
+impl<'a> QueueView<'a> {
     /// Returns the annotations of this broker set's messages.
     #[must_use]
-    pub fn annotations(&self) -> &AnnotatedMessages {
+    pub fn annotations(self) -> &'a AnnotatedMessages {
         &self.context.annotations
     }
 
     /// Returns a delivery's queue, and the annotations of its messages.
     #[must_use]
     pub fn annotations_of(
-        &self,
+        self,
         delivery: &Delivery,
     ) -> Option<(QueueId, BTreeMap<Position, Annotations>)> {
         let queue = self.context.consumers.get(&delivery.consumer)?.queue;

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use super::SetMachine;
 use crate::set::backlog::{PriorityLevel, ReadyIndex, for_each_live_run};
 use crate::set::index::{NEVER, PageContext, PageError, Piece, Run, SortedRuns, StreamIndex};
+use crate::set::machine::parts::QueueView;
 use crate::set::model::{DeathReason, Rewind, StreamStart};
 use crate::set::queue::{Queue, reason_of};
 use leveret_base::{ConsumerId, Millis, Position, PositionRun, QueueId, Timestamp};
@@ -238,14 +238,14 @@ impl BrowsePage {
     }
 }
 
-impl SetMachine {
+impl QueueView<'_> {
     /// Returns up to `max` of a queue's messages in `state`, after skipping `skip`, and the unused remainder of `skip`. Returns `None` if
     /// the queue does not exist.
     ///
     /// # Errors
     /// [`PageError`] if a page cannot be read.
     pub fn browse(
-        &self,
+        self,
         id: QueueId,
         state: MessageState,
         skip: u64,
@@ -259,7 +259,7 @@ impl SetMachine {
     ///
     /// # Errors
     /// [`PageError`] if a page cannot be read.
-    pub fn head_messages(&self, id: QueueId) -> Result<[Option<Position>; 2], PageError> {
+    pub fn head_messages(self, id: QueueId) -> Result<[Option<Position>; 2], PageError> {
         let ready = self
             .browse(id, MessageState::Ready, 0, 1)?
             .and_then(|(runs, _)| Some(runs.first()?.first));
@@ -286,7 +286,7 @@ impl SetMachine {
     /// Returns the runs that each level of a queue delivers next, and those that are due soon, with their body sizes. They are at most
     /// `messages` in all, and the last run of each list may be incomplete.
     pub(super) fn upcoming(
-        &self,
+        self,
         queue: &Queue,
         messages: u64,
         store: &mut PageContext,
@@ -316,7 +316,7 @@ impl SetMachine {
     }
 
     fn browse_pages(
-        &self,
+        self,
         id: QueueId,
         state: MessageState,
         skip: u64,
@@ -400,7 +400,7 @@ impl SetMachine {
         Some((page.runs, page.skip))
     }
 
-    fn browse_leased(&self, queue: &Queue, page: &mut BrowsePage) {
+    fn browse_leased(self, queue: &Queue, page: &mut BrowsePage) {
         for id in queue.header().holders() {
             let consumer = self.context.consumers.get(id);
             let Some(consumer) = consumer.filter(|one| !one.read_only) else {

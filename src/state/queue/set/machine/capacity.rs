@@ -2,8 +2,8 @@
 //!
 //! It is computed from the leases when it is requested, so deliveries do no work for it.
 
-use super::SetMachine;
 use crate::set::consumers::Consumer;
+use crate::set::machine::parts::QueueView;
 use leveret_base::{QueueId, Timestamp};
 
 /// How many of a queue's consumers can take a message.
@@ -42,10 +42,10 @@ pub struct QueueDemand {
     pub wants_messages: bool,
 }
 
-impl SetMachine {
+impl QueueView<'_> {
     /// Returns the demand of a queue's partition in this broker set. O(consumers).
     #[must_use]
-    pub fn queue_demand(&self, queue: QueueId) -> Option<QueueDemand> {
+    pub fn queue_demand(self, queue: QueueId) -> Option<QueueDemand> {
         let queue = self.queues.get(&queue)?;
         let consumers = queue.header().subscribers().serving(queue.config());
         let mut consumers = consumers
@@ -76,7 +76,7 @@ impl SetMachine {
 
     /// Returns the capacity of a queue's consumers in this broker set at time `now`. O(consumers).
     #[must_use]
-    pub fn consumer_capacity(&self, queue: QueueId, now: Timestamp) -> ConsumerCapacity {
+    pub fn consumer_capacity(self, queue: QueueId, now: Timestamp) -> ConsumerCapacity {
         let mut capacity = ConsumerCapacity::default();
         let Some(queue) = self.queues.get(&queue) else {
             return capacity;

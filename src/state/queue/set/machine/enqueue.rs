@@ -1,32 +1,27 @@
 //! Passes a publish to its queue, unless this broker set has no partition of it that takes publishes.
 
 use super::SetMachine;
+use crate::set::machine::parts::QueueView;
 use crate::set::model::{
     Effect, Effects, Enqueue, Forwarding, KeyChange, MessageKey, OldRule, PublishIdentity,
     PublishOptions, Refusal, Reply, Source, WhenFull,
 };
 use leveret_base::{Position, QueueId, SourceSequence};
 
-impl SetMachine {
+impl QueueView<'_> {
     /// Returns whether the size of a message in this queue includes its properties and routing. As in RabbitMQ, that is so for a stream,
     /// whose limit must bound its disk space.
     #[must_use]
-    pub fn counts_whole_messages(&self, queue: QueueId) -> bool {
+    pub fn counts_whole_messages(self, queue: QueueId) -> bool {
         self.queues
             .get(&queue)
             .is_some_and(|queue| queue.as_stream().is_some())
             && !self.context.rules.include(OldRule::StreamsCountOnlyBodies)
     }
 
-    /// Returns whether a publish to this queue is dropped without a refusal, because the queue has been deleted.
-    #[must_use]
-    pub fn drops_publishes_to(&self, queue: QueueId) -> bool {
-        !self.has_queue(queue) && self.deleted.contains(&queue) && !self.moved.contains(&queue)
-    }
-
     /// Returns the run for `count` messages from `first` on, each with this size of its body and this whole size.
     pub(super) fn run_for(
-        &self,
+        self,
         queue: QueueId,
         (first, count): (Position, u32),
         (body_size, whole_size): (u32, u32),
@@ -48,6 +43,14 @@ impl SetMachine {
             group: options.group,
             fair: options.fair,
         }
+    }
+}
+
+impl SetMachine {
+    /// Returns whether a publish to this queue is dropped without a refusal, because the queue has been deleted.
+    #[must_use]
+    pub fn drops_publishes_to(&self, queue: QueueId) -> bool {
+        !self.has_queue(queue) && self.deleted.contains(&queue) && !self.moved.contains(&queue)
     }
 
     pub(super) fn enqueue(
@@ -119,7 +122,7 @@ impl SetMachine {
             return self.enqueue_unless_duplicate(source, run, identity, effects);
         };
         let sequence = identity.sequence.take();
-        if sequence.is_some_and(|sequence| self.has_taken(run.queue, sequence)) {
+        if sequence.is_some_and(|sequence| self.view().has_taken(run.queue, sequence)) {
             return;
         }
         let when_full = match is_committed {

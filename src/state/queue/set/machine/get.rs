@@ -1,12 +1,12 @@
 //! `basic.get`, and the holder of a channel's leases from it.
 
-use super::SetMachine;
 use crate::set::consumers::Consumer;
+use crate::set::machine::parts::Deliveries;
 use crate::set::model::LateReason;
 use crate::set::model::{Effects, OldRule, Reply};
 use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
 
-impl SetMachine {
+impl Deliveries<'_> {
     pub(super) fn get(
         &mut self,
         pipe: PipeId,
@@ -24,7 +24,7 @@ impl SetMachine {
         let Some(queue) = self.queues.get_mut(&queue_id) else {
             return Reply::NoQueue;
         };
-        queue.header_mut().touch(&mut self.context);
+        queue.header_mut().touch(self.context);
         let Some(queue) = queue
             .as_work_mut()
             .filter(|queue| !queue.config().pause.is_paused())
@@ -37,13 +37,13 @@ impl SetMachine {
             .rules
             .include(OldRule::CompetitorsOvertakeReadAhead)
         {
-            queue.start_contention(&mut self.context);
+            queue.start_contention(self.context);
         }
-        if queue.awaits_recall(&self.context)
+        if queue.awaits_recall(self.context)
             || queue.pools().withhold_all()
             || queue.pools().serve(pipe)
             || self.context.unfinished.requeues_to(queue_id)
-            || queue.awaits_release(&mut self.context)
+            || queue.awaits_release(self.context)
         {
             return Reply::Late(LateReason::Withheld);
         }
@@ -51,12 +51,12 @@ impl SetMachine {
             .context
             .rules
             .include(OldRule::NoAckGetRemovesUnreadMessage);
-        let got = queue.get(holder, (no_ack, keeps_unsent), &mut self.context, effects);
+        let got = queue.get(holder, (no_ack, keeps_unsent), self.context, effects);
         if got.is_some() {
             // Drop the expired messages right behind it, so that they do not count as ready.
-            queue.next_priority(&mut self.context, effects);
+            queue.next_priority(self.context, effects);
         }
-        queue.dispatch(&mut self.context, effects);
+        queue.dispatch(self.context, effects);
         if let Some(delivery) = got {
             return Reply::Got {
                 delivery,
@@ -64,8 +64,7 @@ impl SetMachine {
             };
         }
         if queue.backlog().is_skipping(&mut self.context.backlog())
-            || (queue.awaits_fetch(&mut self.context)
-                && !self.context.tier.windows.has_failed(queue_id))
+            || (queue.awaits_fetch(self.context) && !self.context.tier.windows.has_failed(queue_id))
         {
             return Reply::Late(LateReason::Withheld);
         }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::SetMachine;
 use crate::set::consumers::HeldMessages;
+use crate::set::machine::parts::QueueView;
 use leveret_base::{ConsumerId, NodeId, PipeId, SessionId};
 
 impl SetMachine {
@@ -16,9 +17,21 @@ impl SetMachine {
         self.pipes.nodes()
     }
 
+    /// The messages held by the consumers of `pipe`, by session. O(consumers of the broker set + their leases).
+    #[must_use]
+    pub fn held(&self, pipe: PipeId) -> BTreeMap<(SessionId, ConsumerId), HeldMessages> {
+        let states = self.transfers.frozen_states().chain([self]);
+        let consumers = states.flat_map(|state| state.context.consumers.iter());
+        let own = consumers.filter(|(_, consumer)| consumer.pipe == pipe);
+        own.filter_map(|(id, consumer)| Some(((consumer.session?, *id), consumer.held(*id))))
+            .collect()
+    }
+}
+
+impl QueueView<'_> {
     /// The nodes that have a consumer, lease, pool or channel limit here, with the oldest incarnation that has one. O(nodes + queues).
     #[must_use]
-    pub fn holders(&self) -> Vec<(NodeId, u64)> {
+    pub fn holders(self) -> Vec<(NodeId, u64)> {
         let pools = self
             .queues
             .values()
@@ -30,15 +43,5 @@ impl SetMachine {
         holders.sort_unstable();
         holders.dedup_by_key(|(node, _)| *node);
         holders
-    }
-
-    /// The messages held by the consumers of `pipe`, by session. O(consumers of the broker set + their leases).
-    #[must_use]
-    pub fn held(&self, pipe: PipeId) -> BTreeMap<(SessionId, ConsumerId), HeldMessages> {
-        let states = self.transfers.frozen_states().chain([self]);
-        let consumers = states.flat_map(|state| state.context.consumers.iter());
-        let own = consumers.filter(|(_, consumer)| consumer.pipe == pipe);
-        own.filter_map(|(id, consumer)| Some(((consumer.session?, *id), consumer.held(*id))))
-            .collect()
     }
 }

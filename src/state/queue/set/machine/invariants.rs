@@ -12,6 +12,7 @@ use crate::set::consumers::receiver_of;
 use crate::set::index::{
     NEVER, OffsetRun, PageRef, Piece, RUNS_MAX, Run, SortedRuns, StreamIndex, Timer,
 };
+use crate::set::machine::parts::QueueView;
 use crate::set::model::{Credit, Overflow};
 use crate::set::queue::{Queue, WorkQueue};
 use leveret_base::{ConsumerId, Millis, Position, QueueId, limits};
@@ -39,7 +40,7 @@ impl SetMachine {
                     );
                 }
             };
-            let (stats, leased) = (queue.stats(), self.leased(*id, |_| true));
+            let (stats, leased) = (queue.stats(), self.view().leased(*id, |_| true));
             let unsettled = leased.iter().map(|p| u64::from(p.run.count)).sum::<u64>();
             let unsettled_bytes = leased.iter().map(|p| p.run.bytes()).sum::<u64>();
             assert_eq!(
@@ -50,7 +51,7 @@ impl SetMachine {
             live += match &**queue {
                 Queue::Work(queue) => {
                     leased.iter().for_each(|p| add(p.run.first, p.run.count));
-                    self.check_work_queue(queue, &mut add)
+                    self.view().check_work_queue(queue, &mut add)
                 }
                 Queue::Stream(stream) => {
                     assert_eq!(
@@ -72,7 +73,7 @@ impl SetMachine {
             for piece in queue
                 .delayed()
                 .iter()
-                .flat_map(|delayed| self.pieces(delayed.runs()))
+                .flat_map(|delayed| self.view().pieces(delayed.runs()))
             {
                 add(piece.run.first, piece.run.count);
                 delayed += u64::from(piece.run.count);
@@ -113,12 +114,12 @@ impl SetMachine {
             .iter()
             .map(|retained| retained.size().0)
             .sum::<u64>();
-        for (id, letters) in self.all_outgoing() {
+        for (id, letters) in self.lists().all_outgoing() {
             let sum = |(count, bytes), piece: Piece| (count + 1, bytes + piece.run.bytes());
             assert_eq!(
                 letters
                     .lists()
-                    .flat_map(|(_, runs)| self.pieces(runs))
+                    .flat_map(|(_, runs)| self.view().pieces(runs))
                     .fold((0, 0), sum),
                 (letters.count(), letters.bytes()),
                 "queue {id}"
@@ -145,14 +146,16 @@ impl SetMachine {
         }
         // Tests with long backlogs would take too long.
         if live < 2 * RUNS_MAX as u64 || self.page_ids().next().is_none() {
-            self.live_positions(0, u64::MAX).unwrap();
+            self.messages().live_positions(0, u64::MAX).unwrap();
         }
         self.context.consumers.check();
-        self.check_consumers();
+        self.view().check_consumers();
     }
+}
 
+impl QueueView<'_> {
     /// Passes the waiting messages to `add`, except the delayed ones. Returns the number of references that it has not passed.
-    fn check_work_queue(&self, queue: &WorkQueue, add: &mut dyn FnMut(Position, u32)) -> u64 {
+    fn check_work_queue(self, queue: &WorkQueue, add: &mut dyn FnMut(Position, u32)) -> u64 {
         let (id, mut live) = (queue.header().id(), 0);
         let (mut ready, mut ready_bytes) = (0, 0);
         let (mut replay, mut retained) = (0, 0);
@@ -249,7 +252,7 @@ impl SetMachine {
         );
         queue.backlog().check_groups(&locking);
         if queue.config().overflow == Overflow::DropHead
-            && !queue.may_exceed_limit(&self.context)
+            && !queue.may_exceed_limit(self.context)
             && let Some(max) = queue.config().max_length
         {
             let own = ready - replay;
@@ -259,7 +262,7 @@ impl SetMachine {
     }
 
     /// Checks that the tracked messages are exactly those that were received and returned, wherever they are now.
-    fn check_tracked(&self, queue: &WorkQueue) {
+    fn check_tracked(self, queue: &WorkQueue) {
         let mut tracked = BTreeSet::new();
         let mut add = |piece: &Piece, least: u32| {
             if piece.receives >= least {
@@ -278,7 +281,7 @@ impl SetMachine {
         assert_eq!(known, tracked, "queue {}", queue.header().id());
     }
 
-    fn leased(&self, queue: QueueId, is_wanted: impl Fn(ConsumerId) -> bool) -> Vec<Piece> {
+    fn leased(self, queue: QueueId, is_wanted: impl Fn(ConsumerId) -> bool) -> Vec<Piece> {
         let consumers = self
             .context
             .consumers
@@ -291,7 +294,7 @@ impl SetMachine {
             .collect()
     }
 
-    fn pieces(&self, runs: &SortedRuns) -> impl Iterator<Item = Piece> + use<> {
+    fn pieces(self, runs: &SortedRuns) -> impl Iterator<Item = Piece> + use<> {
         let mut pieces = Vec::new();
         let read = self
             .context
@@ -308,13 +311,13 @@ impl SetMachine {
         pieces.into_iter()
     }
 
-    fn read_page(&self, page: &PageRef) -> Vec<Run> {
+    fn read_page(self, page: &PageRef) -> Vec<Run> {
         let runs = self.context.store.query(|store| store.read(page.id));
         runs.unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// Whether any ready message can be delivered.
-    fn has_deliverable(&self, queue: &WorkQueue) -> bool {
+    fn has_deliverable(self, queue: &WorkQueue) -> bool {
         // A search for an unlocked group, or the expiry of the first messages, may be unfinished. The timer of an adopted queue may have
         // become due while the queue was frozen.
         let (id, now) = (queue.header().id(), self.context.now);
@@ -322,7 +325,7 @@ impl SetMachine {
             (timer == Timer::Limits(id) && at <= now.plus(Millis(1)))
                 || (timer == Timer::MessageExpiry(id) && at <= now)
         });
-        if continues || queue.allowance(&self.context) == 0 {
+        if continues || queue.allowance(self.context) == 0 {
             return false;
         }
         if !queue.backlog().is_sorted() {
@@ -355,7 +358,7 @@ impl SetMachine {
         })
     }
 
-    fn check_consumers(&self) {
+    fn check_consumers(self) {
         for (id, consumer) in self.context.consumers.iter() {
             let held = consumer
                 .leases
@@ -396,7 +399,8 @@ impl SetMachine {
             let Some(queue) = queue.filter(|_| consumer.is_subscribed()) else {
                 continue;
             };
-            if queue.config().pause.is_paused() || self.tier().windows.is_waiting(queue.id()) {
+            if queue.config().pause.is_paused() || self.context.tier.windows.is_waiting(queue.id())
+            {
                 continue;
             }
             if let Some(stream) = queue.as_stream().map(|stream| stream.index()) {
@@ -418,7 +422,7 @@ impl SetMachine {
             }
             let limited = consumer.limited && !consumer.no_ack;
             let eligible = !queue.config().single_active || queue.sole_consumer() == Some(*id);
-            let delivers = !(queue.delivery_wait(&self.context).is_some()
+            let delivers = !(queue.delivery_wait(self.context).is_some()
                 || queue.header().part().is_held()
                 || queue.pools().serve(consumer.pipe));
             let waiting = eligible && delivers && !limited && self.has_deliverable(queue);

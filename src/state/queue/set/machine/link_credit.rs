@@ -1,11 +1,11 @@
 //! Absolute credit, for protocols in which a consumer says how many more messages it wants (feature level 6).
 
-use super::SetMachine;
+use crate::set::machine::parts::Deliveries;
 use crate::set::model::LateReason;
 use crate::set::model::{Credit, Effects, Reply};
 use leveret_base::ConsumerId;
 
-impl SetMachine {
+impl Deliveries<'_> {
     fn set_window(&mut self, id: ConsumerId, until: u64) {
         if let Some(consumer) = self.context.consumers.get_mut(&id)
             && let Credit::Window(window) = &mut consumer.credit

@@ -9,6 +9,7 @@ use std::collections::BinaryHeap;
 use super::SetMachine;
 use crate::set::consumers::Consumer;
 use crate::set::index::{LiveMap, PageContext, PageError, Run, SortedRuns};
+use crate::set::machine::parts::{LiveMessages, QueueView};
 use crate::set::queue::{OutgoingMessages, Queue};
 use leveret_base::{LiveRun, Position, PositionRun, QueueId};
 
@@ -192,14 +193,14 @@ impl LiveSearch<'_> {
     }
 }
 
-impl SetMachine {
+impl LiveMessages<'_> {
     /// Returns the live messages of entries `from_index..=to_index`, each once and in position order. Reads only the pages that may hold
     /// some, but walks all messages whose index is in memory.
     ///
     /// # Errors
     /// [`LiveSearchError`].
     pub fn live_positions(
-        &self,
+        self,
         from_index: u64,
         to_index: u64,
     ) -> Result<Vec<LiveRun>, LiveSearchError> {
@@ -211,7 +212,7 @@ impl SetMachine {
     /// # Errors
     /// [`LiveSearchError`].
     pub fn search_live(
-        &self,
+        self,
         first: u64,
         last: u64,
     ) -> Result<(Vec<LiveRun>, u64), LiveSearchError> {
@@ -227,7 +228,7 @@ impl SetMachine {
     /// # Errors
     /// [`LiveSearchError`]. The calls may then have been incomplete.
     pub fn visit_references(
-        &self,
+        self,
         first: u64,
         last: u64,
         mut each: impl FnMut(u64, PositionRun, u32),
@@ -235,7 +236,7 @@ impl SetMachine {
         // Messages are counted in buckets of entries, so the search covers whole buckets.
         let (from, to) = LiveMap::whole_buckets(first, last);
         let (mut found, mut passed) = (0, 0);
-        self.context.store.query(|store| {
+        self.lists.context.store.query(|store| {
             self.visit_live(from, to, store, &mut |lane, run, size| {
                 let index = run.first.index();
                 if (from..=to).contains(&index) {
@@ -248,7 +249,7 @@ impl SetMachine {
             });
             self.visit_garbage(from, to, store, |run| found += u64::from(run.count));
         })?;
-        match self.context.live.count(from, to) {
+        match self.lists.context.live.count(from, to) {
             counted if counted == found => Ok(passed),
             counted => Err(LiveSearchError::Unaccounted { counted, found }),
         }
@@ -256,16 +257,17 @@ impl SetMachine {
 
     /// Calls `each` with the runs in entries `from..=to` that are still counted, but are never read again.
     pub(super) fn visit_garbage(
-        &self,
+        self,
         from: u64,
         to: u64,
         store: &mut PageContext,
         mut each: impl FnMut(&Run),
     ) {
-        for history in self.context.garbage.histories() {
+        for history in self.lists.context.garbage.histories() {
             history.visit(from, to, store, &mut each);
         }
         for page in self
+            .lists
             .context
             .garbage
             .purged_pages()
@@ -288,7 +290,7 @@ impl SetMachine {
     /// Calls `each` with the lane and the body size of every reference to a message in entries `from..=to`, and of some outside them. A
     /// queue's messages come roughly in the order in which they will be read.
     pub(super) fn visit_live(
-        &self,
+        self,
         from: u64,
         to: u64,
         store: &mut PageContext,
@@ -300,7 +302,12 @@ impl SetMachine {
             store,
             each,
         };
-        for state in self.transfers.frozen_states().chain([self]) {
+        for state in self
+            .transfers
+            .frozen_states()
+            .map(SetMachine::lists)
+            .chain([self.lists])
+        {
             state
                 .all_outgoing()
                 .for_each(|(id, letters)| search.add_outgoing(lane(id, 0), letters));
@@ -328,9 +335,25 @@ impl SetMachine {
         }
     }
 
-    /// Like [`Self::visit_live`], for one queue and its consumers.
+    /// Returns the first position and the length of each maximal run of live messages in these entries.
+    #[cfg(test)]
+    pub(crate) fn live_runs(self, from_index: u64, to_index: u64) -> Vec<(Position, u32)> {
+        let live = self.live_positions(from_index, to_index).unwrap();
+        let runs = live.chunk_by(|one, next| one.run.end() == next.run.first);
+        runs.map(|parts| {
+            (
+                parts[0].run.first,
+                parts.iter().map(|part| part.run.count).sum(),
+            )
+        })
+        .collect()
+    }
+}
+
+impl QueueView<'_> {
+    /// Like [`LiveMessages::visit_live`], for one queue and its consumers.
     pub(super) fn visit_queue(
-        &self,
+        self,
         queue: &Queue,
         (from, to): (u64, u64),
         store: &mut PageContext,
@@ -350,20 +373,6 @@ impl SetMachine {
             .filter(|(id, one)| one.queue == queue.id() || queue.header().holders().contains(id));
         own.for_each(|(_, consumer)| search.add_consumer(consumer));
         search.add_waiting(queue);
-    }
-
-    /// Returns the first position and the length of each maximal run of live messages in these entries.
-    #[cfg(test)]
-    pub(crate) fn live_runs(&self, from_index: u64, to_index: u64) -> Vec<(Position, u32)> {
-        let live = self.live_positions(from_index, to_index).unwrap();
-        let runs = live.chunk_by(|one, next| one.run.end() == next.run.first);
-        runs.map(|parts| {
-            (
-                parts[0].run.first,
-                parts.iter().map(|part| part.run.count).sum(),
-            )
-        })
-        .collect()
     }
 }
 
@@ -428,10 +437,10 @@ mod test {
     fn counted_message_that_no_index_holds_is_an_error() {
         let mut machine = SetMachine::new(Box::new(MemoryPages::default()));
         machine.context.live.add(Position::new(70, 0), 1);
-        assert_eq!(machine.live_positions(0, 63), Ok(Vec::new()));
+        assert_eq!(machine.messages().live_positions(0, 63), Ok(Vec::new()));
         let (counted, found) = (1, 0);
         assert_eq!(
-            machine.live_positions(60, 65),
+            machine.messages().live_positions(60, 65),
             Err(LiveSearchError::Unaccounted { counted, found })
         );
     }

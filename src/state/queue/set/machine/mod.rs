@@ -28,6 +28,7 @@ pub(super) mod no_ack;
 pub(super) mod node_failure;
 mod outgoing;
 mod part;
+mod parts;
 mod perform;
 pub(super) mod pick;
 mod pipes;
@@ -56,6 +57,7 @@ pub use self::browse::{BrowsedRun, MessageState};
 pub use self::capacity::{ConsumerCapacity, QueueDemand};
 use self::deleted::RecentDeletions;
 pub use self::live_positions::{FoundRuns, LiveSearchError};
+pub use self::parts::{LiveMessages, OutgoingView, QueueView};
 use self::pipes::Pipes;
 use self::prepared::SharedTransactions;
 pub use self::rescue::RescuedState;
@@ -246,10 +248,10 @@ impl SetMachine {
             Timer::QueueExpiry(id) => self.on_expiry_timer(id, at, effects),
             Timer::Garbage => {
                 self.context.collect_garbage(budget);
-                self.continue_settlements(None, effects);
+                self.deliveries().continue_settlements(None, effects);
             }
-            Timer::Recall(id) => self.end_contention(id, effects),
-            Timer::PoolRecall(id) => self.end_pool_recall(id, at, effects),
+            Timer::Recall(id) => self.deliveries().end_contention(id, effects),
+            Timer::PoolRecall(id) => self.deliveries().end_pool_recall(id, at, effects),
         }
     }
 
@@ -346,7 +348,10 @@ impl SetMachine {
             .values()
             .flat_map(|queue| queue.pages())
             .map(|page| page.id);
-        let dead = self.all_outgoing().flat_map(|(_, letters)| letters.pages());
+        let dead = self
+            .lists()
+            .all_outgoing()
+            .flat_map(|(_, letters)| letters.pages());
         of_queues
             .chain(dead.map(|page| page.id))
             .chain(self.context.garbage.page_ids())
@@ -371,67 +376,6 @@ impl SetMachine {
         let mut digest = Digest::default();
         digest.bytes(&self.snapshot());
         digest.value()
-    }
-
-    fn stats_of(&self, queue: &Queue) -> QueueStats {
-        let (work, awaits_fetch) = (queue.as_work(), self.tier().windows.is_waiting(queue.id()));
-        QueueStats {
-            reached_limit: awaits_fetch
-                .then_some(ReachedLimit::Bucket)
-                .or_else(|| work?.reached_limit()),
-            limit_filled_at: work.and_then(|work| work.limit_filled_at()),
-            ..queue.stats()
-        }
-    }
-
-    /// Statistics of a queue. O(log queues).
-    #[must_use]
-    pub fn queue_stats(&self, queue: QueueId) -> Option<QueueStats> {
-        self.queues.get(&queue).map(|queue| self.stats_of(queue))
-    }
-
-    /// Statistics of the queues with IDs above `after`, in ID order, for callers that read them in batches.
-    pub fn stats_after(
-        &self,
-        after: Option<QueueId>,
-    ) -> impl Iterator<Item = (QueueId, QueueStats, QueueCounters)> + '_ {
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let queues = self.queues.range((from, Bound::Unbounded));
-        queues.map(|(id, queue)| (*id, self.stats_of(queue), queue.header().counters()))
-    }
-
-    /// The log index of the ready message that has waited longest in a queue. `None` for a stream.
-    #[must_use]
-    pub fn oldest(&self, queue: QueueId) -> Option<u64> {
-        work_queue(&self.queues, queue)?.backlog().oldest()
-    }
-
-    /// The number of a consumer's unsettled messages, and the log index of the one delivered first. O(log).
-    #[must_use]
-    pub fn unsettled(&self, consumer: ConsumerId) -> Option<(u64, Option<u64>)> {
-        let consumer = self.context.consumers.get(&consumer)?;
-        Some((consumer.unsettled, consumer.leases.first()))
-    }
-
-    /// A queue's message counters.
-    #[must_use]
-    pub fn queue_counters(&self, queue: QueueId) -> Option<QueueCounters> {
-        self.queues
-            .get(&queue)
-            .map(|queue| queue.header().counters())
-    }
-
-    /// A queue's configuration.
-    #[must_use]
-    pub fn queue_config(&self, queue: QueueId) -> Option<&QueueConfig> {
-        self.queues.get(&queue).map(|queue| queue.config())
-    }
-
-    /// Every queue with its statistics, in ID order.
-    pub fn queues(&self) -> impl Iterator<Item = (QueueId, QueueStats)> + '_ {
-        self.queues
-            .iter()
-            .map(|(id, queue)| (*id, self.stats_of(queue)))
     }
 
     /// The number of retained messages, and their body bytes. O(1).
@@ -486,5 +430,71 @@ impl SetMachine {
     #[must_use]
     pub fn page_error(&self) -> Option<PageError> {
         self.context.store.error()
+    }
+}
+
+impl<'a> QueueView<'a> {
+    fn stats_of(self, queue: &Queue) -> QueueStats {
+        let (work, awaits_fetch) = (
+            queue.as_work(),
+            self.context.tier.windows.is_waiting(queue.id()),
+        );
+        QueueStats {
+            reached_limit: awaits_fetch
+                .then_some(ReachedLimit::Bucket)
+                .or_else(|| work?.reached_limit()),
+            limit_filled_at: work.and_then(|work| work.limit_filled_at()),
+            ..queue.stats()
+        }
+    }
+
+    /// Statistics of a queue. O(log queues).
+    #[must_use]
+    pub fn queue_stats(self, queue: QueueId) -> Option<QueueStats> {
+        self.queues.get(&queue).map(|queue| self.stats_of(queue))
+    }
+
+    /// Statistics of the queues with IDs above `after`, in ID order, for callers that read them in batches.
+    pub fn stats_after(
+        self,
+        after: Option<QueueId>,
+    ) -> impl Iterator<Item = (QueueId, QueueStats, QueueCounters)> + 'a {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let queues = self.queues.range((from, Bound::Unbounded));
+        queues.map(move |(id, queue)| (*id, self.stats_of(queue), queue.header().counters()))
+    }
+
+    /// The log index of the ready message that has waited longest in a queue. `None` for a stream.
+    #[must_use]
+    pub fn oldest(self, queue: QueueId) -> Option<u64> {
+        work_queue(self.queues, queue)?.backlog().oldest()
+    }
+
+    /// The number of a consumer's unsettled messages, and the log index of the one delivered first. O(log).
+    #[must_use]
+    pub fn unsettled(self, consumer: ConsumerId) -> Option<(u64, Option<u64>)> {
+        let consumer = self.context.consumers.get(&consumer)?;
+        Some((consumer.unsettled, consumer.leases.first()))
+    }
+
+    /// A queue's message counters.
+    #[must_use]
+    pub fn queue_counters(self, queue: QueueId) -> Option<QueueCounters> {
+        self.queues
+            .get(&queue)
+            .map(|queue| queue.header().counters())
+    }
+
+    /// A queue's configuration.
+    #[must_use]
+    pub fn queue_config(self, queue: QueueId) -> Option<&'a QueueConfig> {
+        self.queues.get(&queue).map(|queue| queue.config())
+    }
+
+    /// Every queue with its statistics, in ID order.
+    pub fn queues(self) -> impl Iterator<Item = (QueueId, QueueStats)> + 'a {
+        self.queues
+            .iter()
+            .map(move |(id, queue)| (*id, self.stats_of(queue)))
     }
 }

@@ -2,6 +2,7 @@
 
 use super::SetMachine;
 use crate::Meta;
+use crate::set::machine::parts::QueueView;
 use crate::set::model::{MqttAction, Reply};
 use crate::set::mqtt::{MqttQuery, MqttShard, MqttView};
 use leveret_base::QueueId;
@@ -29,16 +30,18 @@ impl SetMachine {
         }
         result.unwrap_or_else(|refusal| refusal)
     }
+}
 
+impl<'a> QueueView<'a> {
     /// Returns a shard, if this broker set has it and it has applied a command.
     #[must_use]
-    pub fn mqtt_shard(&self, queue: QueueId) -> Option<&MqttShard> {
+    pub fn mqtt_shard(self, queue: QueueId) -> Option<&'a MqttShard> {
         self.queues.get(&queue)?.as_shard()
     }
 
     /// Answers a query. Returns `None` if this replica does not have the shard.
     #[must_use]
-    pub fn view_mqtt_shard(&self, queue: QueueId, query: &MqttQuery) -> Option<MqttView> {
+    pub fn view_mqtt_shard(self, queue: QueueId, query: &MqttQuery) -> Option<MqttView> {
         Some(
             self.queues
                 .get(&queue)?

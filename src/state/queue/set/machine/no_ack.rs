@@ -5,11 +5,11 @@
 //!
 //! The message of a get counts as announced. Its node reports it as sent once it has read it.
 
-use super::SetMachine;
+use crate::set::machine::parts::Deliveries;
 use crate::set::model::{Effects, OldRule, Outcome, Reply, SendState};
 use leveret_base::ConsumerId;
 
-impl SetMachine {
+impl Deliveries<'_> {
     pub(super) fn announce_send(&mut self, id: ConsumerId, until: u64) -> Reply {
         let Some(consumer) = self
             .context
@@ -75,7 +75,7 @@ impl SetMachine {
         // If the queue was deleted, its unsent messages were released with it.
         if let Some(queue) = self.queues.get_mut(&consumer.queue) {
             for piece in unsent.0 {
-                queue.requeue(piece, false, &mut self.context, effects);
+                queue.requeue(piece, false, self.context, effects);
             }
         }
     }

@@ -8,6 +8,7 @@
 //! | Is declared lost | End | End | Is deleted, because the client had time to use another node |
 
 use super::SetMachine;
+use crate::set::machine::parts::Deliveries;
 use crate::set::model::{Command, Effect, Effects, NodeFailure, OldRule, Reply, TimedOut};
 use crate::set::queue::Abandonment;
 use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
@@ -32,7 +33,8 @@ impl SetMachine {
     /// Releases everything held by the older incarnations of a node that has restarted.
     pub(super) fn release_older(&mut self, pipe: PipeId, effects: &mut Effects) {
         let before = pipe.incarnation.saturating_sub(1);
-        self.stop_waiting(pipe.node, before, false, effects);
+        self.deliveries()
+            .stop_waiting(pipe.node, before, false, effects);
         let mut budget = self.context.step_runs();
         for session in self.context.consumers.sessions_before(pipe) {
             self.close_lost_session(
@@ -42,7 +44,7 @@ impl SetMachine {
                 effects,
             );
         }
-        self.revoke_pools_before(pipe, effects);
+        self.deliveries().revoke_pools_before(pipe, effects);
     }
 
     /// See [`Command::CloseNode`].
@@ -80,10 +82,71 @@ impl SetMachine {
     ) {
         match failure {
             NodeFailure::Dead => self.release_node(pipe, AutoDeletion::WhenLost(pipe), effects),
-            NodeFailure::Silent => self.cancel_exclusive_consumers(pipe, effects),
+            NodeFailure::Silent => self.deliveries().cancel_exclusive_consumers(pipe, effects),
         }
     }
 
+    /// Releases everything held by the incarnations up to `pipe`. If the node is still alive, its consumers are cancelled.
+    fn release_node(&mut self, pipe: PipeId, deletion: AutoDeletion, effects: &mut Effects) {
+        let PipeId { node, incarnation } = pipe;
+        if !self.context.rules.include(OldRule::LostNodeIsNotFenced) {
+            self.pipes.fence(pipe);
+        }
+        self.deliveries()
+            .stop_waiting(node, incarnation, true, effects);
+        let end = after(pipe);
+        let mut budget = self.context.step_runs();
+        for session in self.context.consumers.sessions_before(end) {
+            let members = self.context.consumers.members_of(session, None);
+            effects.extend(members.into_iter().map(Effect::Cancelled));
+            self.close_lost_session(session, deletion, &mut budget, effects);
+        }
+        self.deliveries().revoke_pools_before(end, effects);
+    }
+
+    /// Closes a session whose node could not close it.
+    fn close_lost_session(
+        &mut self,
+        session: SessionId,
+        deletion: AutoDeletion,
+        budget: &mut usize,
+        effects: &mut Effects,
+    ) {
+        let keeps_queues =
+            self.is_durable && !self.context.rules.include(OldRule::OutageCountsAsDisuse);
+        for id in self.context.consumers.members_of(session, None) {
+            if !self
+                .context
+                .rules
+                .include(OldRule::NoAckDeliveriesMayRepeat)
+            {
+                self.deliveries().give_up_announced(id, effects);
+                self.deliveries().mark_tiered_deliveries(id);
+            }
+            match deletion {
+                AutoDeletion::AfterNextConsumer if keeps_queues => _ = self.deliveries().detach(id),
+                AutoDeletion::WhenLost(pipe) if keeps_queues => {
+                    self.deliveries().leave_with_node(id, pipe)
+                }
+                _ => {}
+            }
+        }
+        self.close(session, None, budget, effects);
+    }
+
+    fn delete_queues_of_lost_node(&mut self, pipe: PipeId, effects: &mut Effects) {
+        let abandoned = self.queues.values().filter(|queue| {
+            queue.header().abandonment() == Some(Abandonment::WithNode(pipe))
+                && queue.config().auto_delete
+        });
+        for id in abandoned.map(|queue| queue.id()).collect::<Vec<QueueId>>() {
+            self.delete(id, effects);
+            effects.push(Effect::QueueDeleted(id));
+        }
+    }
+}
+
+impl Deliveries<'_> {
     fn cancel_exclusive_consumers(&mut self, pipe: PipeId, effects: &mut Effects) {
         let sessions = self.context.consumers.sessions_before(after(pipe));
         let is_on_node = |id: &ConsumerId| {
@@ -107,66 +170,10 @@ impl SetMachine {
         }
     }
 
-    /// Releases everything held by the incarnations up to `pipe`. If the node is still alive, its consumers are cancelled.
-    fn release_node(&mut self, pipe: PipeId, deletion: AutoDeletion, effects: &mut Effects) {
-        let PipeId { node, incarnation } = pipe;
-        if !self.context.rules.include(OldRule::LostNodeIsNotFenced) {
-            self.pipes.fence(pipe);
-        }
-        self.stop_waiting(node, incarnation, true, effects);
-        let end = after(pipe);
-        let mut budget = self.context.step_runs();
-        for session in self.context.consumers.sessions_before(end) {
-            let members = self.context.consumers.members_of(session, None);
-            effects.extend(members.into_iter().map(Effect::Cancelled));
-            self.close_lost_session(session, deletion, &mut budget, effects);
-        }
-        self.revoke_pools_before(end, effects);
-    }
-
-    /// Closes a session whose node could not close it.
-    fn close_lost_session(
-        &mut self,
-        session: SessionId,
-        deletion: AutoDeletion,
-        budget: &mut usize,
-        effects: &mut Effects,
-    ) {
-        let keeps_queues =
-            self.is_durable && !self.context.rules.include(OldRule::OutageCountsAsDisuse);
-        for id in self.context.consumers.members_of(session, None) {
-            if !self
-                .context
-                .rules
-                .include(OldRule::NoAckDeliveriesMayRepeat)
-            {
-                self.give_up_announced(id, effects);
-                self.mark_tiered_deliveries(id);
-            }
-            match deletion {
-                AutoDeletion::AfterNextConsumer if keeps_queues => _ = self.detach(id),
-                AutoDeletion::WhenLost(pipe) if keeps_queues => self.leave_with_node(id, pipe),
-                _ => {}
-            }
-        }
-        self.close(session, None, budget, effects);
-    }
-
     /// Detaches a consumer of a failed node. If that would auto-delete its queue, the deletion waits.
     fn leave_with_node(&mut self, id: ConsumerId, pipe: PipeId) {
         if let Some(queue) = self.leave(id).and_then(|queue| self.queues.get_mut(&queue)) {
             queue.header_mut().abandon(Abandonment::WithNode(pipe));
-        }
-    }
-
-    fn delete_queues_of_lost_node(&mut self, pipe: PipeId, effects: &mut Effects) {
-        let abandoned = self.queues.values().filter(|queue| {
-            queue.header().abandonment() == Some(Abandonment::WithNode(pipe))
-                && queue.config().auto_delete
-        });
-        for id in abandoned.map(|queue| queue.id()).collect::<Vec<QueueId>>() {
-            self.delete(id, effects);
-            effects.push(Effect::QueueDeleted(id));
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::SetMachine;
 use crate::set::consumers::SubscriptionStage;
 use crate::set::consumers::{Consumer, PurgedMessages, TakenLeases, receiver_of};
+use crate::set::machine::parts::{Deliveries, QueueView};
 use crate::set::model::LateReason;
 use crate::set::model::{
     Command, Credit, Effect, Effects, OldRule, Outcome, QueueConfig, Refusal, Reply, Rewind,
@@ -30,8 +31,9 @@ impl SetMachine {
         {
             return;
         }
-        self.settle_before(&command, effects);
-        self.recall_pools_for(source.pipe, &command, effects);
+        self.deliveries().settle_before(&command, effects);
+        self.deliveries()
+            .recall_pools_for(source.pipe, &command, effects);
         let reply = match command {
             Command::Enqueue(run) => {
                 self.enqueue(source, skip, (run, None), effects);
@@ -47,7 +49,8 @@ impl SetMachine {
                 last,
                 outcome,
             } => {
-                self.settle(consumer, first, last, outcome, effects);
+                self.deliveries()
+                    .settle(consumer, first, last, outcome, effects);
                 return;
             }
             Command::SettleByReceipt {
@@ -56,8 +59,10 @@ impl SetMachine {
                 outcome,
                 claim,
             } => {
-                let claim = claim.map(|claim| self.current_claim(consumer, no, claim));
-                let reply = self.settle_by_receipt(consumer, no, outcome, claim, effects);
+                let claim = claim.map(|claim| self.view().current_claim(consumer, no, claim));
+                let reply = self
+                    .deliveries()
+                    .settle_by_receipt(consumer, no, outcome, claim, effects);
                 if reply != Reply::Done {
                     // A client that settles by publishing a receipt waits for a confirm, so it must get a nack.
                     effects.push(Effect::Refused(source, Refusal::ByQueue));
@@ -65,35 +70,45 @@ impl SetMachine {
                 reply
             }
             Command::Grant { consumer, add } => {
-                self.grant(consumer, add, effects);
+                self.deliveries().grant(consumer, add, effects);
                 return;
             }
-            Command::AnnounceSend { consumer, until } => self.announce_send(consumer, until),
-            Command::Detach { consumer } => return self.detach_and_requeue(consumer, effects),
+            Command::AnnounceSend { consumer, until } => {
+                self.deliveries().announce_send(consumer, until)
+            }
+            Command::Detach { consumer } => {
+                return self.deliveries().detach_and_requeue(consumer, effects);
+            }
             Command::SetCredit {
                 consumer,
                 until,
                 drain,
-            } => self.set_credit(consumer, until, drain, effects),
+            } => self
+                .deliveries()
+                .set_credit(consumer, until, drain, effects),
             Command::Annotate {
                 consumer,
                 no,
                 annotations,
-            } => return self.annotate(consumer, no, annotations),
-            Command::TrackStream { queue, change } => self.track_stream(queue, change.0, change.1),
+            } => return self.deliveries().annotate(consumer, no, annotations),
+            Command::TrackStream { queue, change } => {
+                self.deliveries().track_stream(queue, change.0, change.1)
+            }
             Command::ReadAhead { consumer, count } => {
-                self.set_read_ahead(consumer, count, effects);
+                self.deliveries().set_read_ahead(consumer, count, effects);
                 return;
             }
             Command::Recall { consumer, first } => {
-                self.recall(consumer, first, effects);
+                self.deliveries().recall(consumer, first, effects);
                 return;
             }
             Command::OpenPool { queue, pool, size } => {
-                return self.open_pool(source.pipe, queue, pool, size, effects);
+                return self
+                    .deliveries()
+                    .open_pool(source.pipe, queue, pool, size, effects);
             }
             Command::ResizePool { queue, pool, size } => {
-                return self.resize_pool(queue, pool, size, effects);
+                return self.deliveries().resize_pool(queue, pool, size, effects);
             }
             Command::Claim {
                 queue,
@@ -101,14 +116,24 @@ impl SetMachine {
                 no,
                 count,
                 no_ack,
-            } => return self.claim(source.pipe, queue, (consumer, no, count), no_ack, effects),
-            Command::DeadLetterAccepted { queue, id, target } => {
-                return self.accept_dead_letter(queue, id, target);
+            } => {
+                return self.deliveries().claim(
+                    source.pipe,
+                    queue,
+                    (consumer, no, count),
+                    no_ack,
+                    effects,
+                );
             }
-            Command::DeadLettered { queue, id } => return self.remove_dead_letter(queue, id),
+            Command::DeadLetterAccepted { queue, id, target } => {
+                return self.change_lists().accept_dead_letter(queue, id, target);
+            }
+            Command::DeadLettered { queue, id } => {
+                return self.change_lists().remove_dead_letter(queue, id);
+            }
             Command::Forwarded(report) => return self.apply_forward_report(&report, effects),
             Command::CountOutgoing => {
-                Reply::Count(self.count_outgoing() + self.shared.commits() as u64)
+                Reply::Count(self.lists().count_outgoing() + self.shared.commits() as u64)
             }
             Command::Stage(publish) => return self.stage(source.pipe, *publish),
             Command::Commit(commit) => self.commit(source, &commit, effects),
@@ -141,7 +166,7 @@ impl SetMachine {
                 consumer,
                 no,
                 delay,
-            } => return self.delay_requeue(consumer, no, delay),
+            } => return self.deliveries().delay_requeue(consumer, no, delay),
             Command::ChangeByKey(queue, key, change, from) => {
                 self.change_by_key(source, queue, (key, from), change, effects)
             }
@@ -155,11 +180,13 @@ impl SetMachine {
                 queue,
                 config,
             } => {
-                self.subscribe(source, consumer, queue, config, effects);
+                self.deliveries()
+                    .subscribe(source, consumer, queue, config, effects);
                 return;
             }
             Command::Receive { queue, options } => {
-                self.receive(source.pipe, queue, options, effects)
+                self.deliveries()
+                    .receive(source.pipe, queue, options, effects)
             }
             Command::Pick {
                 queue,
@@ -167,7 +194,7 @@ impl SetMachine {
                 session,
                 take,
                 positions,
-            } => self.pick_messages(
+            } => self.deliveries().pick_messages(
                 source.pipe,
                 queue,
                 (holder, session),
@@ -226,16 +253,17 @@ impl SetMachine {
                 epoch,
                 change,
             } => self.change_part(queue, epoch, change, effects),
-            Command::InspectPart { queue } => {
-                self.part_status(queue).map_or(Reply::NoQueue, Reply::Part)
-            }
-            Command::ExportWindow { queue, after } => self.export_window(queue, after),
+            Command::InspectPart { queue } => self
+                .view()
+                .part_status(queue)
+                .map_or(Reply::NoQueue, Reply::Part),
+            Command::ExportWindow { queue, after } => self.view().export_window(queue, after),
             Command::ExportForwarded { queue } => self.export_forwarded(queue),
-            Command::Purge { queue } => self.purge_ready(queue, effects),
+            Command::Purge { queue } => self.deliveries().purge_ready(queue, effects),
             Command::PurgeAll { queue } => self.purge_all(queue, effects),
-            Command::PurgeWaiting { queue } => self.purge_waiting(queue, effects),
+            Command::PurgeWaiting { queue } => self.deliveries().purge_waiting(queue, effects),
             Command::Rewind { queue, to, dry_run } => self.rewind(queue, to, dry_run, effects),
-            Command::Inspect { queue, touch } => self.inspect(queue, touch),
+            Command::Inspect { queue, touch } => self.deliveries().inspect(queue, touch),
             Command::CloseNode {
                 node,
                 incarnation,
@@ -258,7 +286,8 @@ impl SetMachine {
                 channel,
                 limit,
             } => {
-                self.limit_channel(source.pipe, session, channel, limit, effects);
+                self.deliveries()
+                    .limit_channel(source.pipe, session, channel, limit, effects);
                 Reply::Done
             }
             Command::Get {
@@ -267,7 +296,7 @@ impl SetMachine {
                 session,
                 channel,
                 no_ack,
-            } => self.get(
+            } => self.deliveries().get(
                 source.pipe,
                 queue,
                 (holder, session, channel),
@@ -295,46 +324,12 @@ impl SetMachine {
         reply
     }
 
-    pub(super) fn grant(&mut self, id: ConsumerId, add: u32, effects: &mut Effects) {
-        let Some(consumer) = self.context.consumers.get_mut(&id) else {
-            return;
-        };
-        if let Credit::Window(window) = &mut consumer.credit {
-            *window = window.saturating_add(add);
-        }
-        consumer.purged_unsent = consumer.purged_unsent.saturating_sub(add.into());
-        let mut remaining = add;
-        while remaining > 0
-            && let Some(sent) = consumer.in_flight.take(remaining)
-        {
-            remaining -= sent.run.count;
-            let count = u64::from(sent.run.count);
-            self.context.live.remove(sent.run.first, count);
-        }
-        let mut touched = Vec::new();
-        self.unpark(id, &mut touched);
-        for queue in touched {
-            self.dispatch(queue, effects);
-        }
-        self.remove_if_idle(id);
-    }
-
-    /// Shares the previous queue's configuration if it is equal, as it usually is for queues declared in a row.
-    fn shared_config(&self, id: QueueId, config: QueueConfig) -> Arc<QueueConfig> {
-        match self.queues.range(..id).next_back() {
-            Some((_, before)) if *before.config() == config => {
-                Arc::clone(before.header().shared_config())
-            }
-            _ => Arc::new(config),
-        }
-    }
-
     pub(super) fn create(&mut self, id: QueueId, config: QueueConfig) -> Reply {
         self.moved.remove(&id);
         self.deleted.remove(id);
         let config = config.normalized();
         if !self.queues.contains_key(&id) {
-            let mut queue = Queue::new(id, self.shared_config(id, config), self.context.now);
+            let mut queue = Queue::new(id, self.view().shared_config(id, config), self.context.now);
             // A move can bring a queue back.
             if let Some(letters) = queue.dead_letters_mut() {
                 *letters = self.detached.remove(&id).unwrap_or_default();
@@ -359,7 +354,7 @@ impl SetMachine {
                 .is_some()
                 .then(|| config.stream.unwrap_or_default());
             let groups = queue.config().groups;
-            self.shared_config(
+            self.view().shared_config(
                 id,
                 QueueConfig {
                     stream,
@@ -380,35 +375,6 @@ impl SetMachine {
             queue.configure(config, &mut self.context, effects);
         }
         Reply::Done
-    }
-
-    pub(super) fn inspect(&mut self, id: QueueId, touch: bool) -> Reply {
-        if let Some(queue) = self.queues.get_mut(&id).filter(|_| touch) {
-            queue.header_mut().touch(&mut self.context);
-        }
-        self.counts(id)
-    }
-
-    /// Returns the reply to a [`Command::Inspect`] that touches the queue, if the queue exists and the touch would have no effect.
-    #[must_use]
-    pub fn counts_without_touch(&self, id: QueueId) -> Option<Reply> {
-        let queue = self.queues.get(&id)?;
-        let needs_touch =
-            queue.config().expires.is_some() || queue.header().abandonment().is_some();
-        (!needs_touch).then(|| self.counts(id))
-    }
-
-    fn counts(&self, id: QueueId) -> Reply {
-        let Some(queue) = self.queues.get(&id) else {
-            return Reply::NoQueue;
-        };
-        let stats = queue.stats();
-        let requeuing = self.requeuing(id).min(stats.unsettled);
-        Reply::Counts {
-            ready: stats.ready + requeuing,
-            unsettled: stats.unsettled - requeuing,
-            consumers: stats.consumers,
-        }
     }
 
     pub(crate) fn delete_if(
@@ -471,27 +437,62 @@ impl SetMachine {
     /// Deletes a queue with all its messages except the dead letters, and cancels its consumers. Returns the number of ready messages.
     pub(super) fn delete(&mut self, id: QueueId, effects: &mut Effects) -> u64 {
         self.unprepare(id);
-        self.dead_letter_overflow(id, effects);
-        let requeued = self.purge_requeues(id, PurgedMessages::Ready);
-        self.end_settlements_for_deletion(id, effects);
+        self.deliveries().dead_letter_overflow(id, effects);
+        let requeued = self.deliveries().purge_requeues(id, PurgedMessages::Ready);
+        self.deliveries().end_settlements_for_deletion(id, effects);
         let Some(mut queue) = self.queues.remove(&id) else {
             return 0;
         };
         self.deleted.insert(id);
         let count = requeued + queue.close(&mut self.context, effects);
-        self.release_purged_pages();
+        self.deliveries().release_purged_pages();
         let mut touched = Vec::new();
         let mut budget = self.context.step_runs();
         for holder in queue.header().holders().clone() {
-            self.drop_holder(holder, id, &mut budget, &mut touched);
+            self.deliveries()
+                .drop_holder(holder, id, &mut budget, &mut touched);
         }
         if let Some(letters) = queue.dead_letters_mut() {
-            self.orphan_dead_letters(id, std::mem::take(letters));
+            self.change_lists()
+                .orphan_dead_letters(id, std::mem::take(letters));
         }
+        for queue in touched {
+            self.deliveries().dispatch(queue, effects);
+        }
+        count
+    }
+}
+
+impl Deliveries<'_> {
+    pub(super) fn grant(&mut self, id: ConsumerId, add: u32, effects: &mut Effects) {
+        let Some(consumer) = self.context.consumers.get_mut(&id) else {
+            return;
+        };
+        if let Credit::Window(window) = &mut consumer.credit {
+            *window = window.saturating_add(add);
+        }
+        consumer.purged_unsent = consumer.purged_unsent.saturating_sub(add.into());
+        let mut remaining = add;
+        while remaining > 0
+            && let Some(sent) = consumer.in_flight.take(remaining)
+        {
+            remaining -= sent.run.count;
+            let count = u64::from(sent.run.count);
+            self.context.live.remove(sent.run.first, count);
+        }
+        let mut touched = Vec::new();
+        self.unpark(id, &mut touched);
         for queue in touched {
             self.dispatch(queue, effects);
         }
-        count
+        self.remove_if_idle(id);
+    }
+
+    pub(super) fn inspect(&mut self, id: QueueId, touch: bool) -> Reply {
+        if let Some(queue) = self.queues.get_mut(&id).filter(|_| touch) {
+            queue.header_mut().touch(self.context);
+        }
+        self.view().counts(id)
     }
 
     /// Ends a consumer's leases of a deleted queue. Those beyond `budget` are left to later entries.
@@ -534,6 +535,40 @@ impl SetMachine {
         match id == receiver_of(queue) {
             true => self.remove_consumer(id),
             false => self.remove_if_idle(id),
+        }
+    }
+}
+
+impl QueueView<'_> {
+    /// Shares the previous queue's configuration if it is equal, as it usually is for queues declared in a row.
+    fn shared_config(self, id: QueueId, config: QueueConfig) -> Arc<QueueConfig> {
+        match self.queues.range(..id).next_back() {
+            Some((_, before)) if *before.config() == config => {
+                Arc::clone(before.header().shared_config())
+            }
+            _ => Arc::new(config),
+        }
+    }
+
+    /// Returns the reply to a [`Command::Inspect`] that touches the queue, if the queue exists and the touch would have no effect.
+    #[must_use]
+    pub fn counts_without_touch(self, id: QueueId) -> Option<Reply> {
+        let queue = self.queues.get(&id)?;
+        let needs_touch =
+            queue.config().expires.is_some() || queue.header().abandonment().is_some();
+        (!needs_touch).then(|| self.counts(id))
+    }
+
+    fn counts(self, id: QueueId) -> Reply {
+        let Some(queue) = self.queues.get(&id) else {
+            return Reply::NoQueue;
+        };
+        let stats = queue.stats();
+        let requeuing = self.requeuing(id).min(stats.unsettled);
+        Reply::Counts {
+            ready: stats.ready + requeuing,
+            unsettled: stats.unsettled - requeuing,
+            consumers: stats.consumers,
         }
     }
 }

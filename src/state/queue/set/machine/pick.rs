@@ -8,14 +8,14 @@
 //! index's pages. For messages that it has not found elsewhere, it scans the delayed ones, and may then read all their pages.
 //! `leveret_core` decides what happens to picked messages.
 
-use super::SetMachine;
 use super::work_queue_mut;
 use crate::set::index::Piece;
+use crate::set::machine::parts::Deliveries;
 use crate::set::model::{Effects, Reply};
 use crate::set::queue::Location;
 use leveret_base::{ConsumerId, PipeId, Position, QueueId, SessionId, limits};
 
-impl SetMachine {
+impl Deliveries<'_> {
     /// Leases the unleased messages at `positions` to the holder. Without `take`, only reports them.
     pub(super) fn pick_messages(
         &mut self,
@@ -26,7 +26,7 @@ impl SetMachine {
         positions: Vec<Position>,
         effects: &mut Effects,
     ) -> Reply {
-        let Some(queue) = work_queue_mut(&mut self.queues, id) else {
+        let Some(queue) = work_queue_mut(self.queues, id) else {
             return Reply::NoQueue;
         };
         if take && queue.backlog().tombstone_count() + positions.len() > limits::REMOVED_AHEAD_MAX {
@@ -42,7 +42,7 @@ impl SetMachine {
         if !self.ensure_holder(pipe, id, (holder, session, 1), false) {
             return Reply::NoQueue;
         }
-        let Some(queue) = work_queue_mut(&mut self.queues, id) else {
+        let Some(queue) = work_queue_mut(self.queues, id) else {
             return Reply::NoQueue;
         };
         if let Some(holder) = self.context.consumers.get_mut(&holder) {
@@ -50,10 +50,10 @@ impl SetMachine {
         }
         let mut picked = Vec::with_capacity(found.len());
         for (piece, location) in found {
-            queue.remove_found(&piece, location, &mut self.context);
-            picked.push(queue.lease(holder, piece, &mut self.context));
+            queue.remove_found(&piece, location, self.context);
+            picked.push(queue.lease(holder, piece, self.context));
         }
-        queue.dispatch(&mut self.context, effects);
+        queue.dispatch(self.context, effects);
         Reply::Picked(picked)
     }
 }

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use super::SetMachine;
 use crate::set::index::Timer;
+use crate::set::machine::parts::Deliveries;
 use crate::set::model::{
     CommitConditions, CommitRefusal, Effects, LeaseSettlement, Outcome, Preparation, Reply,
     Resolution, TransactionId,
@@ -126,35 +127,10 @@ impl SetMachine {
             prepared.and_modify(|prepared| prepared.is_in_doubt = true);
         } else if let Some(prepared) = self.shared.prepared.remove(&id) {
             for one in &prepared.preparation.settlements {
-                self.resolve_leases(one, resolution, prepared.is_in_doubt, effects);
+                self.deliveries()
+                    .resolve_leases(one, resolution, prepared.is_in_doubt, effects);
             }
         }
-    }
-
-    /// A rollback returns the leases to their consumer, unless it has ended, or its client has given them up with an unknown outcome.
-    fn resolve_leases(
-        &mut self,
-        one: &LeaseSettlement,
-        resolution: Resolution,
-        was_in_doubt: bool,
-        effects: &mut Effects,
-    ) {
-        let Some(consumer) = self.context.consumers.get_mut(&one.consumer) else {
-            return;
-        };
-        let outcome = if resolution == Resolution::Committed {
-            one.outcome
-        } else if was_in_doubt || (consumer.session.is_none() && !consumer.keep_leases) {
-            Outcome::Requeue { failed: false }
-        } else {
-            if let Some(deadline) = consumer.leases.unprepare(one.first, one.last) {
-                let timer = Timer::Leases(one.consumer);
-                (self.context.deadlines).arm(&mut consumer.armed, deadline, timer);
-            }
-            return;
-        };
-        let taken = consumer.leases.take_prepared(one.first, one.last);
-        self.apply_outcome(one.consumer, &taken, outcome, effects);
     }
 
     /// Lets the deletion or the purge of a queue end its prepared leases too.
@@ -184,5 +160,33 @@ impl SetMachine {
     #[must_use]
     pub fn recorded_commits(&self) -> &BTreeMap<TransactionId, Vec<SetId>> {
         &self.shared.committed
+    }
+}
+
+impl Deliveries<'_> {
+    /// A rollback returns the leases to their consumer, unless it has ended, or its client has given them up with an unknown outcome.
+    fn resolve_leases(
+        &mut self,
+        one: &LeaseSettlement,
+        resolution: Resolution,
+        was_in_doubt: bool,
+        effects: &mut Effects,
+    ) {
+        let Some(consumer) = self.context.consumers.get_mut(&one.consumer) else {
+            return;
+        };
+        let outcome = if resolution == Resolution::Committed {
+            one.outcome
+        } else if was_in_doubt || (consumer.session.is_none() && !consumer.keep_leases) {
+            Outcome::Requeue { failed: false }
+        } else {
+            if let Some(deadline) = consumer.leases.unprepare(one.first, one.last) {
+                let timer = Timer::Leases(one.consumer);
+                (self.context.deadlines).arm(&mut consumer.armed, deadline, timer);
+            }
+            return;
+        };
+        let taken = consumer.leases.take_prepared(one.first, one.last);
+        self.apply_outcome(one.consumer, &taken, outcome, effects);
     }
 }

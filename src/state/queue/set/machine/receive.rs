@@ -7,9 +7,9 @@
 //! One step drops at most `limits::DEADLINES_PER_APPLY_MAX` runs that have reached the receive limit. Receipts and waiting requests are in
 //! `leveret_core`.
 
-use super::SetMachine;
 use super::work_queue_mut;
 use crate::set::consumers::{Consumer, LeasedRun, queue_of, receiver_of};
+use crate::set::machine::parts::Deliveries;
 use crate::set::model::{
     Credit, Effect, Effects, EndedLease, Outcome, ReceiptClaim, ReceiveOptions, Reply,
     TimeoutAction,
@@ -28,7 +28,7 @@ fn new_receiver(queue: QueueId) -> Consumer {
     }
 }
 
-impl SetMachine {
+impl Deliveries<'_> {
     pub(super) fn receive(
         &mut self,
         pipe: PipeId,
@@ -36,10 +36,10 @@ impl SetMachine {
         options: ReceiveOptions,
         effects: &mut Effects,
     ) -> Reply {
-        let Some(queue) = work_queue_mut(&mut self.queues, id) else {
+        let Some(queue) = work_queue_mut(self.queues, id) else {
             return Reply::NoQueue;
         };
-        let context = &mut self.context;
+        let context = &mut *self.context;
         queue.header_mut().touch(context);
         let visibility = options.visibility.unwrap_or(queue.config().visibility);
         let holder = receiver_of(id);
@@ -75,7 +75,7 @@ impl SetMachine {
         claim: ReceiptClaim,
         effects: &mut Effects,
     ) -> Reply {
-        let queue = queue_of(id).and_then(|queue| work_queue_mut(&mut self.queues, queue));
+        let queue = queue_of(id).and_then(|queue| work_queue_mut(self.queues, queue));
         let Some(queue) = queue else {
             return Reply::EndedLease(EndedLease::Removed);
         };
@@ -85,8 +85,8 @@ impl SetMachine {
             Some(_) if outcome != Outcome::Delete => Reply::EndedLease(EndedLease::Requeued),
             Some(track) => {
                 let due = track.due;
-                queue.delete_waiting(claim.position, due, &mut self.context);
-                queue.dispatch(&mut self.context, effects);
+                queue.delete_waiting(claim.position, due, self.context);
+                queue.dispatch(self.context, effects);
                 Reply::Done
             }
         }
@@ -94,7 +94,7 @@ impl SetMachine {
 
     /// Tracks the messages of ended leases that return to the queue, if they were received over HTTP.
     pub(super) fn track_returned(&mut self, holder: ConsumerId, ended: &[(u64, LeasedRun)]) {
-        let queue = queue_of(holder).and_then(|queue| work_queue_mut(&mut self.queues, queue));
+        let queue = queue_of(holder).and_then(|queue| work_queue_mut(self.queues, queue));
         let Some(queue) = queue else { return };
         for (first, lease) in ended {
             queue.mark_returned(&lease.piece, *first);

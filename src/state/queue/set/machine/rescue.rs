@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use super::SetMachine;
 use crate::set::index::{LiveMap, LostPages, PageError, decode_page};
+use crate::set::machine::parts::LiveMessages;
 use crate::set::model::{Command, Effects, QueueLoss};
 use leveret_base::QueueId;
 
@@ -56,7 +57,7 @@ impl SetMachine {
         losses.retain(|_, loss| *loss != QueueLoss::default());
         context.garbage.give_up_pages(&lost);
         self.rescued_until = Some(last_index);
-        self.context.live = self.count_live()?;
+        self.context.live = self.messages().count_live()?;
         Ok(Some(RescuedState {
             snapshot: self.snapshot(),
             pages: lost.len(),
@@ -115,9 +116,11 @@ impl SetMachine {
         }
         Ok(lost)
     }
+}
 
-    fn count_live(&self) -> Result<LiveMap, PageError> {
-        self.context.store.query(|store| {
+impl LiveMessages<'_> {
+    fn count_live(self) -> Result<LiveMap, PageError> {
+        self.lists.context.store.query(|store| {
             let mut live = LiveMap::default();
             self.visit_live(0, u64::MAX, store, &mut |_, run, _| {
                 live.add(run.first, run.count.into())

@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 use super::SetMachine;
 use crate::set::consumers::SubscriptionStage;
 use crate::set::consumers::{Consumer, TakenLeases};
+use crate::set::machine::parts::Deliveries;
 use crate::set::model::{ConsumerConfig, Effect, Effects, OldRule, Outcome, Reply, Source};
 use crate::set::queue::Abandonment;
 use leveret_base::{ConsumerId, PipeId, QueueId, SessionId};
 
-impl SetMachine {
+impl Deliveries<'_> {
     pub(super) fn subscribe(
         &mut self,
         source: Source,
@@ -45,7 +46,7 @@ impl SetMachine {
         // A channel's limit does not apply to stream consumers or read-only consumers, which have their own credit.
         let limited =
             !is_stream && !read_only && self.context.consumers.limit_of(channel_key).is_some();
-        let context = &mut self.context;
+        let context = &mut *self.context;
         let cursor = queue.as_stream().map(|stream| {
             stream
                 .index()
@@ -70,7 +71,7 @@ impl SetMachine {
         queue.header_mut().add_holder(id);
 
         match queue.as_work_mut() {
-            Some(queue) if read_only => queue.add_reader(id, config.start, &mut self.context),
+            Some(queue) if read_only => queue.add_reader(id, config.start, self.context),
             Some(queue)
                 if !(queue.config().single_active
                     || self
@@ -78,15 +79,15 @@ impl SetMachine {
                         .rules
                         .include(OldRule::CompetitorsOvertakeReadAhead)) =>
             {
-                queue.start_contention(&mut self.context);
+                queue.start_contention(self.context);
             }
             _ => {}
         }
         if !read_only {
-            queue.attach(id, &config, &mut self.context);
+            queue.attach(id, &config, self.context);
         }
         effects.push(reply(Reply::Subscribed));
-        queue.dispatch(&mut self.context, effects);
+        queue.dispatch(self.context, effects);
     }
 
     /// Detaches a consumer whose client has left. Returns its queue if that must now be auto-deleted.
@@ -115,30 +116,13 @@ impl SetMachine {
             queue.as_work_mut()?.remove_reader(id);
             return None;
         }
-        queue.detach(id, &mut self.context);
+        queue.detach(id, self.context);
         queue
             .header()
             .subscribers()
             .attached()
             .is_empty()
             .then_some(queue.id())
-    }
-
-    pub(super) fn unsubscribe(&mut self, id: ConsumerId, effects: &mut Effects) -> Reply {
-        let queue = self
-            .context
-            .consumers
-            .get(&id)
-            .map(|consumer| consumer.queue);
-        let deleted = self.leave(id);
-        if let Some(deleted_queue) = deleted {
-            self.delete(deleted_queue, effects);
-            effects.push(Effect::QueueDeleted(deleted_queue));
-        } else if let Some(queue) = queue {
-            self.dispatch(queue, effects);
-        }
-        self.remove_if_idle(id);
-        Reply::Unsubscribed { deleted }
     }
 
     pub(super) fn limit_channel(
@@ -157,31 +141,6 @@ impl SetMachine {
         for queue in touched {
             self.dispatch(queue, effects);
         }
-    }
-
-    /// Closes a session or channel: requeues its leased messages, and deletes the auto-delete queues that lose their last consumer.
-    pub(super) fn close(
-        &mut self,
-        session: SessionId,
-        channel: Option<u16>,
-        budget: &mut usize,
-        effects: &mut Effects,
-    ) -> Vec<QueueId> {
-        let members = self.context.consumers.members_of(session, channel);
-        let deleted: Vec<QueueId> = members.iter().filter_map(|id| self.leave(*id)).collect();
-        let mut touched = BTreeSet::new();
-        for queue in &deleted {
-            self.delete(*queue, effects);
-            effects.push(Effect::QueueDeleted(*queue));
-        }
-        for id in &members {
-            self.release(*id, budget, &mut touched, effects);
-        }
-        self.context.consumers.close(session, channel);
-        for queue in touched {
-            self.dispatch(queue, effects);
-        }
-        deleted
     }
 
     fn release(
@@ -213,7 +172,7 @@ impl SetMachine {
         };
         let (mut taken, outcome) = (TakenLeases::new(), Outcome::Requeue { failed: all_fail });
         // Behind earlier settlements, only the lease that fails ends now.
-        if let Some(no) = self.first_beyond_settlements(id) {
+        if let Some(no) = self.view().first_beyond_settlements(id) {
             self.begin_settlement(id, (no, no), outcome, budget, &mut taken);
         }
         let is_unfinished =
@@ -229,16 +188,16 @@ impl SetMachine {
             }
             if let Some(queue) = self.queues.get_mut(&lease.queue) {
                 touched.insert(lease.queue);
-                queue.end_lease(id, &lease.piece, &mut self.context);
+                queue.end_lease(id, &lease.piece, self.context);
                 let mut rest = lease.piece;
                 if to_fail > 0 && to_fail < rest.run.count {
                     let failed = rest.split(to_fail);
-                    queue.requeue(failed, true, &mut self.context, effects);
+                    queue.requeue(failed, true, self.context, effects);
                     to_fail = 0;
                 }
                 let failed = to_fail > 0;
                 to_fail = to_fail.saturating_sub(rest.run.count);
-                queue.requeue(rest, failed, &mut self.context, effects);
+                queue.requeue(rest, failed, self.context, effects);
                 if !is_unfinished {
                     queue.header_mut().remove_holder(id);
                 }
@@ -251,5 +210,53 @@ impl SetMachine {
         } else {
             self.remove_consumer(id);
         }
+    }
+}
+
+impl SetMachine {
+    pub(super) fn unsubscribe(&mut self, id: ConsumerId, effects: &mut Effects) -> Reply {
+        let queue = self
+            .context
+            .consumers
+            .get(&id)
+            .map(|consumer| consumer.queue);
+        let deleted = self.deliveries().leave(id);
+        if let Some(deleted_queue) = deleted {
+            self.delete(deleted_queue, effects);
+            effects.push(Effect::QueueDeleted(deleted_queue));
+        } else if let Some(queue) = queue {
+            self.deliveries().dispatch(queue, effects);
+        }
+        self.deliveries().remove_if_idle(id);
+        Reply::Unsubscribed { deleted }
+    }
+
+    /// Closes a session or channel: requeues its leased messages, and deletes the auto-delete queues that lose their last consumer.
+    pub(super) fn close(
+        &mut self,
+        session: SessionId,
+        channel: Option<u16>,
+        budget: &mut usize,
+        effects: &mut Effects,
+    ) -> Vec<QueueId> {
+        let members = self.context.consumers.members_of(session, channel);
+        let deleted: Vec<QueueId> = members
+            .iter()
+            .filter_map(|id| self.deliveries().leave(*id))
+            .collect();
+        let mut touched = BTreeSet::new();
+        for queue in &deleted {
+            self.delete(*queue, effects);
+            effects.push(Effect::QueueDeleted(*queue));
+        }
+        for id in &members {
+            self.deliveries()
+                .release(*id, budget, &mut touched, effects);
+        }
+        self.context.consumers.close(session, channel);
+        for queue in touched {
+            self.deliveries().dispatch(queue, effects);
+        }
+        deleted
     }
 }

@@ -8,6 +8,7 @@ use super::work_queue_mut;
 use crate::set::consumers::SubscriptionStage;
 use crate::set::consumers::{Consumer, LeasedRun, TakenLeases, receiver_of};
 use crate::set::index::{Piece, Timer};
+use crate::set::machine::parts::Deliveries;
 use crate::set::model::LateReason;
 use crate::set::model::{
     Effect, Effects, OldRule, Outcome, ReceiptClaim, Reply, SendState, TimedOut, TimeoutAction,
@@ -15,7 +16,7 @@ use crate::set::model::{
 use crate::set::queue::{Queue, QueueContext};
 use leveret_base::{ConsumerId, Millis, QueueId, SessionId, Timestamp, limits};
 
-impl SetMachine {
+impl Deliveries<'_> {
     /// Ends or extends the leases `first ..= last` of a consumer.
     pub(super) fn settle(
         &mut self,
@@ -145,49 +146,6 @@ impl SetMachine {
         Reply::Done
     }
 
-    pub(super) fn expire_leases(
-        &mut self,
-        id: ConsumerId,
-        at: Timestamp,
-        budget: &mut usize,
-        effects: &mut Effects,
-    ) {
-        let Some(consumer) = self.context.consumers.get_mut(&id) else {
-            return;
-        };
-        consumer.armed = None;
-        if self.context.unfinished.has_consumer(consumer.queue, id) {
-            // The end of the settlement arms the timer again.
-            return;
-        }
-        let mut taken = TakenLeases::new();
-        while *budget > 0
-            && let Some(lease) = consumer.leases.take_due(at)
-        {
-            *budget -= 1;
-            self.context.totals.leases_expired += u64::from(lease.1.piece.run.count);
-            taken.push(lease);
-        }
-        if let Some(next) = consumer.leases.earliest() {
-            self.context
-                .deadlines
-                .arm(&mut consumer.armed, next, Timer::Leases(id));
-        }
-        self.track_returned(id, &taken);
-        let deleted_queue = if taken.is_empty() {
-            None
-        } else {
-            self.time_out(id, effects)
-        };
-        self.end_leases(id, &taken, effects, |queue, piece, context, effects| {
-            queue.expire_lease(piece, context, effects);
-        });
-        if let Some(deleted_queue) = deleted_queue {
-            self.delete(deleted_queue, effects);
-            effects.push(Effect::QueueDeleted(deleted_queue));
-        }
-    }
-
     /// Applies the timeout action after a lease of this consumer timed out, before the message can be delivered to it again. Returns the
     /// queue if that must now be auto-deleted.
     fn time_out(&mut self, id: ConsumerId, effects: &mut Effects) -> Option<QueueId> {
@@ -238,8 +196,8 @@ impl SetMachine {
             if read_only {
                 self.context.release_entries(&lease.piece);
             } else if let Some(queue) = self.queues.get_mut(&lease.queue) {
-                queue.end_lease(id, &lease.piece, &mut self.context);
-                each(queue, lease.piece, &mut self.context, effects);
+                queue.end_lease(id, &lease.piece, self.context);
+                each(queue, lease.piece, self.context, effects);
             }
             if touched.last() != Some(&lease.queue) {
                 touched.push(lease.queue);
@@ -258,7 +216,7 @@ impl SetMachine {
 
     pub(super) fn dispatch(&mut self, id: QueueId, effects: &mut Effects) {
         if let Some(queue) = self.queues.get_mut(&id) {
-            queue.dispatch(&mut self.context, effects);
+            queue.dispatch(self.context, effects);
         }
     }
 
@@ -298,7 +256,7 @@ impl SetMachine {
             touched.push(consumer.queue);
         }
         if consumer.read_only {
-            if let Some(queue) = work_queue_mut(&mut self.queues, consumer.queue) {
+            if let Some(queue) = work_queue_mut(self.queues, consumer.queue) {
                 queue.resume_reader(id);
             }
             return;
@@ -338,6 +296,52 @@ impl SetMachine {
 
         if let Some(queue) = self.queues.get_mut(&consumer.queue) {
             queue.remove_consumer(id);
+        }
+    }
+}
+
+impl SetMachine {
+    pub(super) fn expire_leases(
+        &mut self,
+        id: ConsumerId,
+        at: Timestamp,
+        budget: &mut usize,
+        effects: &mut Effects,
+    ) {
+        let Some(consumer) = self.context.consumers.get_mut(&id) else {
+            return;
+        };
+        consumer.armed = None;
+        if self.context.unfinished.has_consumer(consumer.queue, id) {
+            // The end of the settlement arms the timer again.
+            return;
+        }
+        let mut taken = TakenLeases::new();
+        while *budget > 0
+            && let Some(lease) = consumer.leases.take_due(at)
+        {
+            *budget -= 1;
+            self.context.totals.leases_expired += u64::from(lease.1.piece.run.count);
+            taken.push(lease);
+        }
+        if let Some(next) = consumer.leases.earliest() {
+            self.context
+                .deadlines
+                .arm(&mut consumer.armed, next, Timer::Leases(id));
+        }
+        self.deliveries().track_returned(id, &taken);
+        let deleted_queue = if taken.is_empty() {
+            None
+        } else {
+            self.deliveries().time_out(id, effects)
+        };
+        self.deliveries()
+            .end_leases(id, &taken, effects, |queue, piece, context, effects| {
+                queue.expire_lease(piece, context, effects);
+            });
+        if let Some(deleted_queue) = deleted_queue {
+            self.delete(deleted_queue, effects);
+            effects.push(Effect::QueueDeleted(deleted_queue));
         }
     }
 }

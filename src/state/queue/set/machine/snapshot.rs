@@ -219,6 +219,7 @@ impl Section {
             }
             Lists(section) => {
                 let all = machine
+                    .lists()
                     .all_lists()
                     .filter(|(_, lists)| lists.has_section(section));
                 all.clone().count().put(out);
@@ -241,6 +242,7 @@ impl Section {
             }),
             Lists(section) => (0..from.varint()?).try_for_each(|_| {
                 machine
+                    .change_lists()
                     .lists_mut(QueueId::get(from)?)
                     .ok_or(CodecError::Inconsistent)?
                     .0

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::SetMachine;
 use crate::set::index::{PageContext, PageError};
+use crate::set::machine::parts::{Deliveries, QueueView};
 use crate::set::model::{Reply, StreamStart, TrackingAction};
 use leveret_base::coding::{CodecError, Reader, Stored};
 use leveret_base::{ConsumerId, Limit, Millis, Position, QueueId, Timestamp, fields};
@@ -85,18 +86,18 @@ impl StreamQuery {
     }
 }
 
-impl SetMachine {
+impl QueueView<'_> {
     /// Answers a query. Returns `None` if this replica does not know the stream or the subscription, or not yet.
     ///
     /// # Errors
     /// [`PageError`] if a page cannot be read.
-    pub fn view_stream(&self, query: &StreamQuery) -> Result<Option<StreamView>, PageError> {
+    pub fn view_stream(self, query: &StreamQuery) -> Result<Option<StreamView>, PageError> {
         let view = |store: &mut _| self.read_stream(query, store);
         self.context.store.query(view)
     }
 
-    fn read_stream(&self, query: &StreamQuery, store: &mut PageContext) -> Option<StreamView> {
-        let (queue, context) = (self.queues.get(&query.queue)?, &self.context);
+    fn read_stream(self, query: &StreamQuery, store: &mut PageContext) -> Option<StreamView> {
+        let (queue, context) = (self.queues.get(&query.queue)?, self.context);
         let (stream, tracking) = queue
             .as_stream()
             .map(|stream| (stream.index(), stream.tracking()))?;
@@ -194,7 +195,9 @@ impl SetMachine {
         }
         Some(view)
     }
+}
 
+impl SetMachine {
     /// Returns the streams that have received messages since the last call. This is not replicated state.
     pub fn take_appended_streams(&mut self) -> BTreeSet<QueueId> {
         std::mem::take(&mut self.context.appended_streams)
@@ -253,7 +256,7 @@ fields!(StreamView {
     groups
 });
 
-impl SetMachine {
+impl Deliveries<'_> {
     pub(super) fn track_stream(
         &mut self,
         queue: QueueId,
@@ -270,7 +273,7 @@ impl SetMachine {
         {
             Some(queue) => queue
                 .tracking_or_default()
-                .apply(name, action, &self.context),
+                .apply(name, action, self.context),
             None => Reply::NoQueue,
         }
     }

@@ -20,16 +20,16 @@ impl SetMachine {
         match action {
             TierAction::Fetched(queue, runs) => {
                 tier.windows.add(queue, &runs, None);
-                self.dispatch(queue, effects);
+                self.deliveries().dispatch(queue, effects);
             }
             TierAction::AddPortion(queue, runs, kept) => {
                 tier.windows.add(queue, &runs, Some(&kept));
-                self.dispatch(queue, effects);
+                self.deliveries().dispatch(queue, effects);
             }
             TierAction::Close(queues) => {
                 for queue in queues {
                     self.context.tier.windows.close(queue);
-                    self.dispatch(queue, effects);
+                    self.deliveries().dispatch(queue, effects);
                 }
             }
             _ => tier.apply(
@@ -62,12 +62,14 @@ impl SetMachine {
             .sum()
     }
 
-    /// Like [`Self::live_positions`], for what each replica must keep on its disk.
+    /// Like [`LiveMessages::live_positions`], for what each replica must keep on its disk.
     ///
     /// # Errors
     /// [`LiveSearchError`].
     pub fn local_positions(&self, first: u64, last: u64) -> Result<Vec<LiveRun>, LiveSearchError> {
-        self.local_positions_by(first, last, |first, last| self.live_positions(first, last))
+        self.local_positions_by(first, last, |first, last| {
+            self.messages().live_positions(first, last)
+        })
     }
 
     /// Like [`Self::local_positions`], with another `search` for the live messages of some entries.
@@ -115,7 +117,7 @@ impl SetMachine {
     /// # Errors
     /// [`LiveSearchError`].
     pub fn live_in_object(&self, id: ObjectId) -> Result<Vec<LiveRun>, LiveSearchError> {
-        let search = |first, last| self.live_positions(first, last);
+        let search = |first, last| self.messages().live_positions(first, last);
         self.live_in(self.tier().ranges_of(id).collect(), search)
     }
 

@@ -1,17 +1,17 @@
 //! Chooses the tiered messages that the leader fetches for a queue.
 
-use super::SetMachine;
 use crate::set::index::PageError;
+use crate::set::machine::parts::QueueView;
 use crate::set::tier::{MESSAGE_OVERHEAD_BYTES, ObjectPlace};
 use leveret_base::{PositionRun, QueueId};
 
-impl SetMachine {
+impl QueueView<'_> {
     /// Returns about `bytes` of tiered messages that answer a queue's request, the most urgent first. They do not overlap.
     ///
     /// # Errors
     /// [`PageError`] if a page cannot be read.
-    pub fn next_portion(&self, id: QueueId, bytes: u64) -> Result<Vec<PositionRun>, PageError> {
-        let (tier, window) = (self.tier(), self.tier().windows.open.get(&id));
+    pub fn next_portion(self, id: QueueId, bytes: u64) -> Result<Vec<PositionRun>, PageError> {
+        let (tier, window) = (&self.context.tier, self.context.tier.windows.open.get(&id));
         let (Some(queue), Some(&(head, is_waiting))) =
             (self.queues.get(&id), tier.windows.requests.get(&id))
         else {

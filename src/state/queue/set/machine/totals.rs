@@ -1,6 +1,6 @@
 //! The gauges of a broker set, and the sizes of its queues.
 
-use super::SetMachine;
+use crate::set::machine::parts::QueueView;
 
 use crate::set::queue::Queue;
 use leveret_base::QueueId;
@@ -24,10 +24,10 @@ impl Queue {
     }
 }
 
-impl SetMachine {
+impl QueueView<'_> {
     /// Estimates the uncompressed size of a queue's messages in all states.
     #[must_use]
-    pub fn stored_bytes_of(&self, queue: QueueId) -> u64 {
+    pub fn stored_bytes_of(self, queue: QueueId) -> u64 {
         self.queues
             .get(&queue)
             .map_or(0, |queue| queue.stored_bytes())
@@ -35,7 +35,7 @@ impl SetMachine {
 
     /// Returns the sum of [`Self::stored_bytes_of`]. O(queues).
     #[must_use]
-    pub fn stored_bytes(&self) -> u64 {
+    pub fn stored_bytes(self) -> u64 {
         self.queues.values().map(|queue| queue.stored_bytes()).sum()
     }
 }

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use super::{SetMachine, work_queue_mut};
+use crate::set::machine::parts::OutgoingChanges;
 use crate::set::model::{
     Commit, CommitConditions, CommitRefusal, CommitRequest, CommittedNumbers, CommittedPart,
     DeathReason, Effect, Effects, LeaseSettlement, Outcome, OutgoingList, PublishOptions, Reply,
@@ -206,7 +207,9 @@ impl SetMachine {
         part.last
             .iter()
             .all(|(queue, &number)| match part.target == self.context.set {
-                true => self.has_taken(*queue, SourceSequence { source, number }),
+                true => self
+                    .view()
+                    .has_taken(*queue, SourceSequence { source, number }),
                 false => self.has_finished(part.target, number),
             })
     }
@@ -228,14 +231,16 @@ impl SetMachine {
             return Reply::CommitRefused(why);
         }
         for one in &commit.conditions.settlements {
-            self.settle(one.consumer, one.first, one.last, one.outcome, effects);
+            self.deliveries()
+                .settle(one.consumer, one.first, one.last, one.outcome, effects);
             // A settlement that is left to later entries would keep its keys.
             if commit.publishes > 0
                 && self
+                    .view()
                     .queue_config(one.queue)
                     .is_some_and(|config| config.keys.is_some())
             {
-                self.complete_settlements(one.queue, effects);
+                self.deliveries().complete_settlements(one.queue, effects);
             }
         }
         let (staged, mut numbers) = (
@@ -253,7 +258,8 @@ impl SetMachine {
                     self.context.live.remove(*first, run.len() as u64);
                 }
                 StagedTarget::Set(target) => {
-                    self.add_committed(*target, (*first, publish.size), &mut numbers)
+                    self.change_lists()
+                        .add_committed(*target, (*first, publish.size), &mut numbers)
                 }
             }
         }
@@ -275,7 +281,9 @@ impl SetMachine {
     ) {
         let (first, whole_size, publish) = &run[0];
         let sizes = (publish.size, *whole_size);
-        let messages = self.run_for(queue, (*first, run.len() as u32), sizes, options);
+        let messages = self
+            .view()
+            .run_for(queue, (*first, run.len() as u32), sizes, options);
         let identity = options.identity;
         self.context.is_committing = true;
         match identity.is_empty() {
@@ -284,7 +292,9 @@ impl SetMachine {
         }
         self.context.is_committing = false;
     }
+}
 
+impl OutgoingChanges<'_> {
     /// Hands a message's reference to the list for another set, and notes the first number in each list.
     fn add_committed(
         &mut self,
@@ -299,7 +309,7 @@ impl SetMachine {
                 id,
                 message,
                 (DeathReason::Rejected, Timestamp(0)),
-                &mut self.context,
+                self.context,
             )
             .id;
         if !numbers.iter().any(|known| known.target == target) {

@@ -12,17 +12,17 @@
 //! - A rewind, a purge of delayed messages or an action on selected messages completes the settlements. So does a purge or a deletion that
 //!   would otherwise discard dead letters. That does hold up the broker set.
 
-use super::SetMachine;
 use super::work_queue_mut;
 use crate::set::consumers::{PurgedMessages, RemainingLeases, TakenLeases};
 use crate::set::index::Timer;
+use crate::set::machine::parts::{Deliveries, QueueView};
 use crate::set::model::{Command, Effects, OldRule, Outcome, Overflow, QueueConfig};
 use leveret_base::{ConsumerId, QueueId};
 
 /// Each consumer may end this fraction of a step even if others have used the step up. A few leases therefore never wait.
 const STEP_SHARE: usize = 256;
 
-impl SetMachine {
+impl Deliveries<'_> {
     /// Moves the leases of a settlement to `taken`, as far as `budget` allows. Returns whether it has left some to later entries.
     pub(super) fn begin_settlement(
         &mut self,
@@ -68,25 +68,6 @@ impl SetMachine {
         );
         self.context.arm_garbage_timer();
         true
-    }
-
-    /// Returns the first lease of a consumer that has unfinished settlements, apart from the leases that these end.
-    pub(super) fn first_beyond_settlements(&self, id: ConsumerId) -> Option<u64> {
-        let consumer = self.context.consumers.get(&id)?;
-        let (unfinished, mut no) = (&self.context.unfinished, 0);
-        if !unfinished.has_consumer(consumer.queue, id) {
-            return None;
-        }
-        loop {
-            no = consumer.leases.first_from(no)?;
-            match unfinished
-                .of_consumer((consumer.queue, id))
-                .find(|remaining| (remaining.first..=remaining.last).contains(&no))
-            {
-                Some(remaining) => no = remaining.last + 1,
-                None => return Some(no),
-            }
-        }
     }
 
     /// Takes one step for the settlements of a queue, or of any queue.
@@ -166,8 +147,8 @@ impl SetMachine {
         if self.context.unfinished.requeues_to(id) {
             self.complete_settlements(id, effects);
         }
-        if let Some(queue) = work_queue_mut(&mut self.queues, id) {
-            queue.drop_whole_overflow(&mut self.context, effects);
+        if let Some(queue) = work_queue_mut(self.queues, id) {
+            queue.drop_whole_overflow(self.context, effects);
         }
     }
 
@@ -216,13 +197,34 @@ impl SetMachine {
 
     /// Keeps the messages that are about to be requeued from returning, and returns their number.
     pub(super) fn purge_requeues(&mut self, queue: QueueId, purged: PurgedMessages) -> u64 {
-        let count = self.requeuing(queue);
+        let count = self.view().requeuing(queue);
         self.context.unfinished.purge(queue, purged);
         count
     }
+}
+
+impl QueueView<'_> {
+    /// Returns the first lease of a consumer that has unfinished settlements, apart from the leases that these end.
+    pub(super) fn first_beyond_settlements(self, id: ConsumerId) -> Option<u64> {
+        let consumer = self.context.consumers.get(&id)?;
+        let (unfinished, mut no) = (&self.context.unfinished, 0);
+        if !unfinished.has_consumer(consumer.queue, id) {
+            return None;
+        }
+        loop {
+            no = consumer.leases.first_from(no)?;
+            match unfinished
+                .of_consumer((consumer.queue, id))
+                .find(|remaining| (remaining.first..=remaining.last).contains(&no))
+            {
+                Some(remaining) => no = remaining.last + 1,
+                None => return Some(no),
+            }
+        }
+    }
 
     /// Returns the number of a queue's leased messages that are about to be requeued.
-    pub(super) fn requeuing(&self, queue: QueueId) -> u64 {
+    pub(super) fn requeuing(self, queue: QueueId) -> u64 {
         let mut count = 0;
         for id in self.context.unfinished.consumers_of(queue) {
             let mut unsettled = self

@@ -7,7 +7,7 @@ use leveret_base::*;
 /// The capacity when `ms` have passed since the last command.
 fn capacity_after(set: &TestSet, ms: u64) -> f64 {
     let now = set.machine.clock().plus(Millis(ms));
-    set.machine.consumer_capacity(Q, now).fraction()
+    set.machine.view().consumer_capacity(Q, now).fraction()
 }
 
 fn with_long_leases(single_active: bool) -> TestSet {

@@ -124,6 +124,7 @@ fn higher_priorities_precede_the_lanes_and_lower_ones_follow_them() {
     }
     let (browsed, _) = set
         .machine
+        .view()
         .browse(Q, MessageState::Ready, 0, 9)
         .unwrap()
         .unwrap();

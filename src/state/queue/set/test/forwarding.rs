@@ -45,13 +45,14 @@ pub(super) fn limited(max: u64, overflow: Overflow) -> QueueConfig {
 
 fn batch(set: &TestSet, target: Option<TargetName>, after: u64) -> OutgoingBatch {
     set.machine
+        .lists()
         .outgoing_batch(OutgoingList { queue: Q, target }, after, 1000)
         .unwrap()
 }
 
 /// Returns the floor of the publishes to a target.
 fn floor(set: &TestSet, target: TargetName) -> u64 {
-    let (list, _) = set.machine.outgoing().next().unwrap();
+    let (list, _) = set.machine.lists().outgoing().next().unwrap();
     let lists = set
         .machine
         .target_lists(list, &batch(set, list.target, 0), [(Q, target)]);
@@ -60,6 +61,7 @@ fn floor(set: &TestSet, target: TargetName) -> u64 {
 
 fn ids(set: &TestSet, target: Option<TargetName>) -> Vec<u64> {
     set.machine
+        .lists()
         .outgoing_after(OutgoingList { queue: Q, target }, 0)
         .iter()
         .map(|letter| letter.id)
@@ -93,7 +95,7 @@ fn waits_for(targets: &[TargetName], is_stored_elsewhere: bool) -> ForwardResult
 }
 
 pub(super) fn ready(set: &TestSet) -> u64 {
-    set.machine.queue_stats(Q).unwrap().ready
+    set.machine.view().queue_stats(Q).unwrap().ready
 }
 
 /// Publishes one message as a forwarder does, and returns whether it was refused.
@@ -211,7 +213,7 @@ fn dead_letters_keep_their_numbers_in_the_paged_list_of_their_target() {
     report(&mut set, Some(TARGET), (3, 197), ForwardResult::Finished);
     assert_eq!(ids(&set, None), [200, 201]);
     assert_eq!(
-        Vec::from_iter(set.machine.outgoing()),
+        Vec::from_iter(set.machine.lists().outgoing()),
         [(OutgoingList::of(Q), 2)]
     );
 }
@@ -426,7 +428,7 @@ fn commit_publishes_nothing_after_its_lease_has_ended() {
         Reply::CommitRefused(CommitRefusal::LeaseEnded(Q))
     );
     assert_eq!(reply_to(&mut set, Command::CountOutgoing), Reply::Count(0));
-    assert_eq!(set.machine.queue_counters(Q).unwrap().published, 1);
+    assert_eq!(set.machine.view().queue_counters(Q).unwrap().published, 1);
 }
 
 #[test]
@@ -472,7 +474,7 @@ fn retry_may_have_the_key_of_the_message_that_its_commit_acknowledges() {
             other => panic!("{other:?}"),
         }
     });
-    let counters = set.machine.queue_counters(Q).unwrap();
+    let counters = set.machine.view().queue_counters(Q).unwrap();
     assert_eq!((counters.published, counters.duplicates), (2, 1));
     assert_eq!(numbers, [(1, 1), (2, 1), (3, 1)]);
 }
@@ -622,7 +624,10 @@ fn staged_publishes_survive_a_snapshot_but_not_their_node() {
         stage(&mut set, 0, StagedTarget::Queues(vec![Q], None));
         set.machine =
             SetMachine::restore(&set.machine.snapshot(), Box::new(MemoryPages::default())).unwrap();
-        assert_eq!((ready(&set), set.machine.live_runs(0, 99).len()), (0, 1));
+        assert_eq!(
+            (ready(&set), set.machine.messages().live_runs(0, 99).len()),
+            (0, 1)
+        );
         set.run(interruption);
         stage(&mut set, 1, StagedTarget::Queues(vec![Q], None));
         let reply = reply_to(

@@ -266,7 +266,7 @@ fn groups_need_their_feature_level() {
         NONE,
         "consumer 7 got them"
     );
-    assert!(!set.machine.queue_config(Q).unwrap().groups, "{at}");
+    assert!(!set.machine.view().queue_config(Q).unwrap().groups, "{at}");
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn a_long_backlog_of_a_limited_group_is_skipped_in_steps() {
     (0..20).for_each(|_| drop(set.tick(1)));
     assert_eq!(receive(&mut set, 2).0, [other]);
     assert_eq!(
-        set.machine.queue_stats(Q).unwrap().reached_limit,
+        set.machine.view().queue_stats(Q).unwrap().reached_limit,
         Some(ReachedLimit::Group)
     );
 }

@@ -57,7 +57,13 @@ impl TestSet {
     }
 
     fn browse(&self, state: MessageState, skip: u64, max: u64) -> Vec<(u64, u32, u32)> {
-        let seen = self.machine.browse(Q, state, skip, max).unwrap().unwrap().0;
+        let seen = self
+            .machine
+            .view()
+            .browse(Q, state, skip, max)
+            .unwrap()
+            .unwrap()
+            .0;
         let one = |seen: BrowsedRun| (seen.first.index(), seen.first.slot(), seen.count);
         seen.into_iter().map(one).collect()
     }
@@ -105,7 +111,7 @@ fn rewind_supports_dry_run_and_undo() {
     }
     let consumed = 3;
     assert_eq!(set.rewind(Rewind::Time(Timestamp(0)), true).0, consumed);
-    assert_eq!(set.machine.queue_stats(Q).unwrap().replayed, 0);
+    assert_eq!(set.machine.view().queue_stats(Q).unwrap().replayed, 0);
     assert_eq!(
         set.browse(MessageState::Rewindable(Timestamp(0)), 0, 99)
             .len() as u64,
@@ -126,7 +132,7 @@ fn rewind_supports_dry_run_and_undo() {
     set.run(Command::Purge { queue: Q });
     assert_eq!(set.rewind_to(0), 30, "purged messages are restored too");
     assert_eq!(set.rewind(Rewind::Undo, false).0, 30);
-    assert_eq!(set.machine.queue_stats(Q).unwrap().ready, 0);
+    assert_eq!(set.machine.view().queue_stats(Q).unwrap().ready, 0);
 }
 
 #[test]
@@ -157,7 +163,7 @@ fn old_messages_expire_unless_restored() {
     assert_eq!(set.rewind_to(0), 30, "retention has not run yet");
     set.now = 9000;
     set.run(Command::Tick);
-    assert_eq!(set.machine.queue_stats(Q).unwrap().ready, 30);
+    assert_eq!(set.machine.view().queue_stats(Q).unwrap().ready, 30);
     assert_eq!(
         set.browse(MessageState::Ready, 8, 4),
         [(10, 8, 2), (20, 0, 2)]
@@ -165,7 +171,7 @@ fn old_messages_expire_unless_restored() {
     set.run(Command::Purge { queue: Q });
     set.now = 19_000;
     set.run(Command::Tick);
-    assert_eq!(set.machine.queue_stats(Q).unwrap().retained, 0);
+    assert_eq!(set.machine.view().queue_stats(Q).unwrap().retained, 0);
     assert_eq!(set.machine.live().total(), 0);
 }
 
@@ -255,6 +261,7 @@ fn browsing_any_state_changes_nothing() {
     let before = set.machine.digest();
     let leased = set
         .machine
+        .view()
         .browse(Q, MessageState::Leased, 1, 2)
         .unwrap()
         .unwrap()
@@ -266,7 +273,10 @@ fn browsing_any_state_changes_nothing() {
         .iter()
         .map(|seen| seen.2)
         .sum();
-    assert_eq!(u64::from(ready), set.machine.queue_stats(Q).unwrap().ready);
+    assert_eq!(
+        u64::from(ready),
+        set.machine.view().queue_stats(Q).unwrap().ready
+    );
     assert_eq!(
         set.browse(MessageState::Rewindable(Timestamp(0)), 0, 100),
         [(10, 1, 1)]
@@ -274,7 +284,9 @@ fn browsing_any_state_changes_nothing() {
     assert_eq!(set.browse(MessageState::Delayed, 0, 100), []);
     assert_eq!(set.machine.digest(), before);
     assert_eq!(
-        set.machine.browse(QueueId(77), MessageState::Ready, 0, 1),
+        set.machine
+            .view()
+            .browse(QueueId(77), MessageState::Ready, 0, 1),
         Ok(None)
     );
 }

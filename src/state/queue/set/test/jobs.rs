@@ -94,7 +94,7 @@ fn recipients(effects: &[Effect]) -> Vec<u64> {
 }
 
 fn stats(set: &TestSet) -> QueueStats {
-    set.machine.queue_stats(Q).unwrap()
+    set.machine.view().queue_stats(Q).unwrap()
 }
 
 #[test]

@@ -135,7 +135,7 @@ fn a_higher_priority_takes_over_once_the_active_consumer_holds_nothing() {
     let to: Vec<_> = delivered(&over).iter().map(|d| (d.0, d.4)).collect();
     assert_eq!(to, [(2, true), (2, false)]);
     assert_eq!(
-        set.machine.queue_stats(Q).unwrap().active,
+        set.machine.view().queue_stats(Q).unwrap().active,
         Some(ConsumerId(2))
     );
 }
@@ -146,7 +146,14 @@ fn next_active_consumer_is_chosen_by_priority_then_subscription_order() {
     for (id, priority) in [(1, 9), (2, 0), (3, 4), (4, 4)] {
         set.consume_as(id, 1, |c| c.priority = priority);
     }
-    let active = |set: &TestSet| set.machine.queue_stats(Q).unwrap().active.map(|id| id.0);
+    let active = |set: &TestSet| {
+        set.machine
+            .view()
+            .queue_stats(Q)
+            .unwrap()
+            .active
+            .map(|id| id.0)
+    };
     for (removed, next) in [(1, Some(3)), (3, Some(4)), (4, Some(2)), (2, None)] {
         assert_eq!(active(&set), Some(removed));
         set.run(Command::Unsubscribe {
@@ -191,12 +198,14 @@ fn at_least_once_dead_letters_count_towards_the_limit_until_forwarded() {
     assert_eq!(refused(set.publish(2)), 1, "two dead, one ready");
     let first = set
         .machine
+        .lists()
         .outgoing_batch(crate::set::OutgoingList::of(Q), 0, 1)
         .unwrap()
         .messages;
     assert_eq!(first.len(), 1);
     let rest = set
         .machine
+        .lists()
         .outgoing_batch(crate::set::OutgoingList::of(Q), first[0].id, 9)
         .unwrap()
         .messages;
@@ -227,7 +236,10 @@ fn no_ack_deliveries_stay_live_until_sent() {
         add,
     };
     assert_eq!(delivered(&set.run(grant(4))).len(), 1);
-    assert_eq!(set.machine.live_runs(0, 9), [(Position::new(5, 1), 2)]);
+    assert_eq!(
+        set.machine.messages().live_runs(0, 9),
+        [(Position::new(5, 1), 2)]
+    );
     let bytes = set.machine.snapshot();
     assert_eq!(bytes[4], 5, "as the first release writes it");
     set.machine = SetMachine::restore(&bytes, Box::new(MemoryPages::default())).unwrap();

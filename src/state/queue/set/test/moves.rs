@@ -76,7 +76,7 @@ fn publish_numbered(set: &mut TestSet, name: u128, number: u64) -> Vec<Effect> {
 }
 
 fn ready(set: &TestSet) -> u64 {
-    set.machine.queue_stats(Q).unwrap().ready
+    set.machine.view().queue_stats(Q).unwrap().ready
 }
 
 fn deduplicating() -> QueueConfig {
@@ -237,7 +237,9 @@ fn each_release_delivers_the_messages_up_to_the_next_hold() {
     }
     set.publish_as(1, Some(2));
     for hold in [1, 2] {
-        assert!(survey(&mut set, &[]).has_undelivered && set.machine.shows_released_backlog(Q));
+        assert!(
+            survey(&mut set, &[]).has_undelivered && set.machine.view().shows_released_backlog(Q)
+        );
         assert!(matches!(get(&mut set), Reply::Got { .. }));
         assert_eq!(get(&mut set), Reply::Late(LateReason::Withheld));
         let part = survey(&mut set, &[]);
@@ -245,7 +247,7 @@ fn each_release_delivers_the_messages_up_to_the_next_hold() {
             (
                 part.first_hold,
                 part.has_undelivered,
-                set.machine.shows_released_backlog(Q)
+                set.machine.view().shows_released_backlog(Q)
             ),
             (Some(hold), false, false)
         );
@@ -351,7 +353,7 @@ fn a_transfer_shifts_a_duration_that_looks_like_a_time_only_below_level_eight() 
         let [mut old, mut new] = [(); 2].map(|()| at_level(level, config.clone()));
         transfer(&mut old, &mut new, 500);
         assert_eq!(
-            new.machine.queue_config(Q).unwrap().message_ttl,
+            new.machine.view().queue_config(Q).unwrap().message_ttl,
             Some(Millis(expected))
         );
     }
@@ -397,7 +399,7 @@ fn a_transfer_keeps_the_remainder_of_delays_leases_and_ttls_under_another_clock(
             (0, 0),
         ] {
             for wait in [99, 1] {
-                let stats = new.machine.queue_stats(Q).unwrap();
+                let stats = new.machine.view().queue_stats(Q).unwrap();
                 assert_eq!((stats.ready, stats.unsettled), expected);
                 new.tick(wait);
             }

@@ -68,7 +68,7 @@ impl Shard {
     }
 
     fn duties(&self) -> Vec<MqttDutyId> {
-        let shard = self.0.machine.mqtt_shard(Q).unwrap();
+        let shard = self.0.machine.view().mqtt_shard(Q).unwrap();
         MqttDutyKind::ALL
             .into_iter()
             .flat_map(|kind| shard.duties(kind, None))
@@ -103,6 +103,7 @@ impl Shard {
             let page = self
                 .0
                 .machine
+                .view()
                 .view_mqtt_shard(Q, &query)
                 .unwrap()
                 .retained
@@ -253,7 +254,14 @@ fn session_of_a_failed_node_publishes_its_will_and_expires_but_not_in_an_outage(
         [vec![], vec![PublishWill], vec![], vec![EndSession]]
     );
     assert_eq!(
-        shard.0.machine.mqtt_shard(Q).unwrap().owner_nodes().count(),
+        shard
+            .0
+            .machine
+            .view()
+            .mqtt_shard(Q)
+            .unwrap()
+            .owner_nodes()
+            .count(),
         0
     );
 }

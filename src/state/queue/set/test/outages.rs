@@ -87,7 +87,7 @@ fn durable_auto_delete_queue_survives_a_crash_and_a_restore() {
     let mut restored = auto_delete_queue_with_a_consumer(TimeoutAction::Nothing);
     restored.run(close_node(Command::ALL_INCARNATIONS));
     for set in [crashed, restored] {
-        let stats = set.machine.queue_stats(Q).unwrap();
+        let stats = set.machine.view().queue_stats(Q).unwrap();
         assert_eq!((stats.ready, stats.consumers), (3, 0));
     }
 }
@@ -114,7 +114,7 @@ fn node_failed(failure: NodeFailure) -> Command {
 fn dead_node_returns_its_messages_at_once_and_its_auto_delete_queue_when_it_is_lost() {
     let mut set = auto_delete_queue_with_a_consumer(TimeoutAction::Nothing);
     set.run(node_failed(NodeFailure::Dead));
-    let stats = set.machine.queue_stats(Q).unwrap();
+    let stats = set.machine.view().queue_stats(Q).unwrap();
     assert_eq!((stats.ready, stats.consumers), (3, 0));
     let pipe = PipeId {
         node: NodeId(2),
@@ -140,7 +140,7 @@ fn silent_node_keeps_its_leases_and_loses_only_exclusive_consumers() {
         set.consume_as(1, 1, |config| config.exclusive = exclusive);
         let effects = set.run(node_failed(NodeFailure::Silent));
         assert_eq!(matches!(effects[..], [Effect::TimedOut(_)]), exclusive);
-        let stats = set.machine.queue_stats(Q).unwrap();
+        let stats = set.machine.view().queue_stats(Q).unwrap();
         assert_eq!((stats.unsettled, stats.consumers), (1, consumers));
     }
 }
@@ -171,7 +171,7 @@ fn only_unannounced_deliveries_of_a_no_ack_consumer_return_after_a_crash() {
     let snapshot = set.machine.snapshot();
     set.machine = SetMachine::restore(&snapshot, Box::new(MemoryPages::default())).unwrap();
     restart(&mut set);
-    let live = set.machine.live_runs(0, u64::MAX);
+    let live = set.machine.messages().live_runs(0, u64::MAX);
     let live: Vec<_> = live.iter().map(|(at, count)| (at.slot(), *count)).collect();
     assert_eq!((live, set.machine.totals().ready), (vec![(6, 4)], 4));
 }
@@ -405,14 +405,14 @@ fn dead_letters_outlive_their_queue_from_level_7_on() {
     assert!(set.machine.has_nothing_of(Q));
 
     let mut set = with_one_dead_letter(ClusterLevel::SEVENTH, false);
-    let letter = set.machine.pending_dead_letters()[0];
+    let letter = set.machine.lists().pending_dead_letters()[0];
     set.tick(200);
     set.run(Command::Expire { queue: Q });
     let pages = Box::new(MemoryPages::default());
     set.machine = SetMachine::restore(&set.machine.snapshot(), pages).unwrap();
     assert!(!set.machine.has_queue(Q) && !set.machine.has_nothing_of(Q));
-    assert_eq!(set.machine.pending_dead_letters(), [letter]);
-    let live = set.machine.live_runs(0, u64::MAX);
+    assert_eq!(set.machine.lists().pending_dead_letters(), [letter]);
+    let live = set.machine.messages().live_runs(0, u64::MAX);
     assert_eq!(live, [(letter.position, 1)]);
     set.run(Command::DeadLettered {
         queue: Q,
@@ -429,7 +429,7 @@ fn queue_expires_only_after_its_dead_letters() {
         assert_eq!(set.tick(60_000), []);
         set.run(Command::Expire { queue: Q });
         assert!(set.machine.has_queue(Q));
-        let id = set.machine.pending_dead_letters()[0].id;
+        let id = set.machine.lists().pending_dead_letters()[0].id;
         set.run(Command::DeadLettered { queue: Q, id });
         assert_eq!(set.tick(1_000), [Effect::ExpiryDue(Q)]);
         set.run(Command::Expire { queue: Q });
@@ -468,6 +468,6 @@ fn queue_without_deduplication_checks_the_sequence_of_a_publish_with_a_key() {
             };
             set.run(Command::publish(run, identity));
         }
-        assert_eq!(set.machine.queue_stats(Q).unwrap().ready, stored);
+        assert_eq!(set.machine.view().queue_stats(Q).unwrap().ready, stored);
     }
 }

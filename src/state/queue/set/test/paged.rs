@@ -140,6 +140,7 @@ fn paged_messages_are_browsed_and_delivered_in_order() {
         for skip in 0..all.len() {
             let (runs, _) = set
                 .machine
+                .view()
                 .browse(Q, state, skip as u64, 5)
                 .unwrap()
                 .unwrap();
@@ -192,6 +193,7 @@ fn paged_dead_letters_keep_their_details_and_are_removed_in_any_order() {
     assert!(expected.len() == 60 && pages.ids().len() > 15);
     let (runs, _) = set
         .machine
+        .view()
         .browse(Q, MessageState::Dead, 31, 1)
         .unwrap()
         .unwrap();
@@ -211,15 +213,20 @@ fn paged_dead_letters_keep_their_details_and_are_removed_in_any_order() {
             SetMachine::restore(&set.machine.snapshot(), Box::new(pages.clone())).unwrap();
         assert_eq!(set.machine.page_ids().collect::<BTreeSet<_>>(), pages.ids());
         assert_eq!(
-            set.machine.live_positions(0, u64::MAX).unwrap().len(),
+            set.machine
+                .messages()
+                .live_positions(0, u64::MAX)
+                .unwrap()
+                .len(),
             expected.len()
         );
         let at = 1_000_003 % expected.len();
         let id = expected.remove(at).id;
         set.run(Command::DeadLettered { queue: Q, id });
-        assert_eq!(set.machine.pending_dead_letters(), expected);
+        assert_eq!(set.machine.lists().pending_dead_letters(), expected);
         assert!(
             set.machine
+                .lists()
                 .outgoing_batch(crate::set::OutgoingList::of(Q), id, 4)
                 .unwrap()
                 .messages
@@ -302,7 +309,7 @@ fn purged_pages_are_released_a_few_at_a_time() {
             (set.machine.page_ids().count(), set.machine.totals().ready),
             (pages, 0)
         );
-        assert_eq!(set.machine.live_runs(0, u64::MAX), []);
+        assert_eq!(set.machine.messages().live_runs(0, u64::MAX), []);
         while pages > 0 {
             assert!(set.machine.next_deadline().is_some());
             set.tick(1);

@@ -9,7 +9,7 @@ use leveret_base::*;
 fn set_pause(set: &mut TestSet, changes: u64) -> Vec<Effect> {
     let config = Box::new(QueueConfig {
         pause: PauseState(changes),
-        ..set.machine.queue_config(Q).unwrap().clone()
+        ..set.machine.view().queue_config(Q).unwrap().clone()
     });
     set.run(Command::Configure { queue: Q, config })
 }
@@ -28,7 +28,7 @@ fn a_paused_queue_stores_and_settles_but_delivers_only_when_resumed() {
     assert_eq!(get(&mut set), Reply::GotNothing);
     set.settle(1, 1, 1, Outcome::Ack);
     assert_eq!(set.settle(1, 2, 2, Outcome::Requeue { failed: false }), []);
-    let stats = set.machine.queue_stats(Q).unwrap();
+    let stats = set.machine.view().queue_stats(Q).unwrap();
     assert_eq!((stats.ready, stats.unsettled), (4, 0));
     assert_eq!(count(&set_pause(&mut set, 2)), 4);
 }

@@ -92,6 +92,7 @@ fn picking_leaves_other_messages_intact_even_in_cold_pages() {
 
     let (seen, left) = set
         .machine
+        .view()
         .browse(Q, MessageState::Ready, 4_997, 3)
         .unwrap()
         .unwrap();
@@ -99,6 +100,7 @@ fn picking_leaves_other_messages_intact_even_in_cold_pages() {
     assert_eq!((seen, left), (vec![all[4_999], all[5_002], all[5_003]], 0));
     let live = set
         .machine
+        .messages()
         .live_runs(all[5_000].index(), all[5_002].index());
     assert_eq!(live, [(all[5_002], 1)]);
 
@@ -132,12 +134,12 @@ fn requeued_pick_is_delivered_first_and_a_delayed_one_keeps_waiting() {
     }));
     let chosen = [second, delayed.plus(1)];
     assert_eq!(pick(&mut set, true, &chosen), chosen);
-    assert_eq!(set.machine.queue_stats(Q).unwrap().delayed, 2);
+    assert_eq!(set.machine.view().queue_stats(Q).unwrap().delayed, 2);
     set.run(Command::CloseSession {
         session: SessionId(9),
         channel: None,
     });
-    assert_eq!(set.machine.queue_stats(Q).unwrap().delayed, 3);
+    assert_eq!(set.machine.view().queue_stats(Q).unwrap().delayed, 3);
     let deliveries = set.consume(1, 9);
     let positions: Vec<_> = delivered(&deliveries).iter().map(|d| d.2.0).collect();
     assert_eq!(positions, [second.index(), first.index()]);

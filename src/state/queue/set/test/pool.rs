@@ -41,7 +41,7 @@ fn claim(set: &mut TestSet, consumer: u64, no: u64) -> Vec<Effect> {
 }
 
 fn counts(set: &TestSet) -> (u64, u64) {
-    let stats = set.machine.queue_stats(Q).unwrap();
+    let stats = set.machine.view().queue_stats(Q).unwrap();
     (stats.ready, stats.unsettled)
 }
 
@@ -56,7 +56,7 @@ fn claimed_message_becomes_a_lease_and_the_pool_is_refilled() {
     );
     assert_eq!(counts(&set), (7, 2));
     assert_eq!(
-        set.machine.ready_from_pooled(
+        set.machine.view().ready_from_pooled(
             Q,
             PipeId {
                 node: NodeId(1),
@@ -240,7 +240,7 @@ fn silent_node_keeps_its_pool_and_the_queue_continues_without_it() {
 fn pool_without_a_session_is_released_when_its_node_dies() {
     let mut set = with_backlog(plain());
     set.on(2).run(open(POOL));
-    assert_eq!(set.machine.holders(), [(NodeId(2), 1)]);
+    assert_eq!(set.machine.view().holders(), [(NodeId(2), 1)]);
     set.on(1).run(Command::NodeFailed {
         node: NodeId(2),
         incarnation: 1,

@@ -41,7 +41,7 @@ fn with_prepared_lease() -> TestSet {
 }
 
 fn unsettled(set: &TestSet) -> u64 {
-    set.machine.queue_stats(Q).unwrap().unsettled
+    set.machine.view().queue_stats(Q).unwrap().unsettled
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn a_prepared_lease_outlives_its_node_until_the_decision_is_known() {
         );
         set.run(Command::Resolve(id(1), resolution));
         assert_eq!((ready(&set), unsettled(&set)), (ready_then, 0));
-        assert_eq!(set.machine.unsettled(ConsumerId(1)), None);
+        assert_eq!(set.machine.view().unsettled(ConsumerId(1)), None);
     }
 }
 

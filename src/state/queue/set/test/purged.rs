@@ -24,7 +24,7 @@ fn in_every_state(level: ClusterLevel) -> (TestSet, Delivery) {
 
 /// Returns the numbers of ready, leased, delayed and retained messages.
 fn counts(set: &TestSet) -> [u64; 4] {
-    let stats = set.machine.queue_stats(Q).unwrap();
+    let stats = set.machine.view().queue_stats(Q).unwrap();
     [stats.ready, stats.unsettled, stats.delayed, stats.retained]
 }
 

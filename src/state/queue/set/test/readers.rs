@@ -45,13 +45,13 @@ fn reader_gets_retained_then_new_messages_and_removes_none() {
     }
     set.consume(1, 6);
     set.settle(1, 1, 4, Outcome::Ack);
-    let before = set.machine.queue_stats(Q);
+    let before = set.machine.view().queue_stats(Q);
     let read = set.consume_as(2, 7, |c| {
         (c.read_only, c.start) = (true, StreamStart::Time(Timestamp(1020)));
     });
     assert_eq!(delivered_runs(&read), [(20, 0, 4), (30, 0, 3)]);
     assert_eq!(
-        set.machine.queue_stats(Q),
+        set.machine.view().queue_stats(Q),
         before,
         "the queue is unaffected"
     );
@@ -74,7 +74,7 @@ fn reader_gets_retained_then_new_messages_and_removes_none() {
         session: SessionId(2),
         channel: None,
     });
-    let after = set.machine.queue_stats(Q).unwrap();
+    let after = set.machine.view().queue_stats(Q).unwrap();
     assert_eq!((after.ready, after.unsettled, after.consumers), (3, 6, 1));
 }
 

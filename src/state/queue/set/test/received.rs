@@ -176,7 +176,7 @@ fn late_delete_removes_a_message_waiting_for_retry() {
     set.publish(3);
     let runs = receive(&mut set, options(3));
     set.tick(100);
-    assert_eq!(set.machine.queue_stats(Q).unwrap().delayed, 3);
+    assert_eq!(set.machine.view().queue_stats(Q).unwrap().delayed, 3);
     let late = settle_by_receipt(&mut set, &runs[0], 1000, Outcome::Delete);
     assert_eq!(late, Reply::Done);
     set.tick(50);

@@ -31,6 +31,7 @@ fn drain(set: &mut TestSet) -> Vec<u64> {
     let (mut next, mut read) = (0, Vec::new());
     while let Some(view) = set
         .machine
+        .view()
         .view_stream(&StreamQuery {
             from: Some(ReadFrom::Offset(next)),
             ..query.clone()
@@ -46,6 +47,7 @@ fn drain(set: &mut TestSet) -> Vec<u64> {
     }
     entries.extend(
         set.machine
+            .lists()
             .pending_dead_letters()
             .iter()
             .map(|letter| letter.position.index()),

@@ -388,7 +388,7 @@ fn exceeding_the_delivery_limit_dead_letters_the_message() {
     assert!(dead(&set.settle(1, 2, 2, Outcome::Requeue { failed: false })).is_empty());
     let end = set.settle(1, 3, 3, Outcome::Requeue { failed: true });
     assert_eq!(dead(&end), [((4, 0), DeathReason::DeliveryLimit)]);
-    assert_eq!(set.machine.pending_dead_letters().len(), 1);
+    assert_eq!(set.machine.lists().pending_dead_letters().len(), 1);
     set.run(Command::DeadLettered { queue: Q, id: 1 });
     assert_eq!(set.machine.live().total(), 0);
 }
@@ -488,7 +488,7 @@ fn long_queue_is_paged_out_and_delivered_in_order() {
             .apply(source, Command::Enqueue(run), &mut Vec::new());
     }
     assert!(set.machine.queues[&Q].levels()[0].ready.middle.len() >= 2);
-    assert_eq!(set.machine.live_runs(5000, 5004).len(), 5);
+    assert_eq!(set.machine.messages().live_runs(5000, 5004).len(), 5);
     let all = set.consume(1, 30_000);
     let indexes: Vec<u64> = delivered(&all).iter().map(|d| d.2.0).collect();
     assert_eq!(indexes, (3..20_003).collect::<Vec<_>>());

@@ -41,7 +41,10 @@ fn forget(set: &mut TestSet, asked_at: u64, round: u64) -> usize {
         asked_at: Timestamp(asked_at),
         rounds: [(ORIGIN, round)].into(),
     })));
-    set.machine.idle_sources(Timestamp(u64::MAX), 0, 9).len()
+    set.machine
+        .view()
+        .idle_sources(Timestamp(u64::MAX), 0, 9)
+        .len()
 }
 
 #[test]
@@ -66,7 +69,7 @@ fn no_message_waits_for_a_queue_that_dead_letters_what_it_refuses() {
     ] {
         let mut set = at_level(ClusterLevel::NINTH, limited(1, overflow));
         assert!(!forward(&mut set, (1, 0), 0, WhenFull::Wait));
-        assert_eq!(set.machine.is_full_for(Q, 10), must_wait);
+        assert_eq!(set.machine.view().is_full_for(Q, 10), must_wait);
     }
 }
 
@@ -108,6 +111,7 @@ fn a_batch_that_was_read_before_an_answer_has_a_lower_round() {
     set.publish(1);
     let batch = set
         .machine
+        .lists()
         .outgoing_batch(OutgoingList::of(Q), 0, 9)
         .unwrap();
     let lists = |set: &TestSet| set.machine.target_lists(OutgoingList::of(Q), &batch, []);

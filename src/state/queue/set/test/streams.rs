@@ -34,7 +34,7 @@ impl TestSet {
     }
 
     fn stored(&self) -> (u64, u64) {
-        let stats = self.machine.queue_stats(Q).unwrap();
+        let stats = self.machine.view().queue_stats(Q).unwrap();
         (stats.ready, stats.ready_bytes)
     }
 
@@ -360,6 +360,6 @@ fn long_stream_is_paged_out_and_a_seek_reads_one_page() {
     assert!(rounds > 10, "not all in one step");
     assert_eq!(set.machine.page_ids().count(), 0);
     assert_eq!(set.machine.live().total(), 100 + 3);
-    assert_eq!(set.machine.live_runs(0, RUNS / 4), []);
-    assert_eq!(set.machine.live_runs(0, u64::MAX).len(), 100 + 1);
+    assert_eq!(set.machine.messages().live_runs(0, RUNS / 4), []);
+    assert_eq!(set.machine.messages().live_runs(0, u64::MAX).len(), 100 + 1);
 }

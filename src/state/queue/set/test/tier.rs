@@ -100,7 +100,7 @@ fn a_tiered_message_is_leased_only_from_its_window_and_is_not_overtaken() {
     assert_eq!(act(&mut set, TierAction::Fetched(Q, Vec::new())), 0);
     assert_eq!(get(&mut set), Reply::GotNothing);
     for (bytes, expected) in [(0, 2), (1 << 20, 4)] {
-        let portion = set.machine.next_portion(Q, bytes).unwrap();
+        let portion = set.machine.view().next_portion(Q, bytes).unwrap();
         assert_eq!(act(&mut set, TierAction::Fetched(Q, portion)), expected);
     }
 }
@@ -123,7 +123,7 @@ fn a_window_keeps_the_portions_that_the_leader_names() {
         let count = delivered(&set.consume(1, 9)).len();
         assert_eq!(count, if keeps_first { 4 } else { 0 });
         let missing = [PositionRun::single(firsts[0])];
-        let next = set.machine.next_portion(Q, 1 << 20).unwrap();
+        let next = set.machine.view().next_portion(Q, 1 << 20).unwrap();
         assert_eq!(next, missing[..usize::from(!keeps_first)]);
     }
 }
@@ -190,7 +190,7 @@ fn a_lost_node_uses_up_no_attempt_of_a_message_that_it_may_not_have_sent() {
         });
         let mut effects = set.consume(2, 9);
         if is_tiered {
-            let portion = set.machine.next_portion(Q, 0).unwrap();
+            let portion = set.machine.view().next_portion(Q, 0).unwrap();
             set.machine
                 .apply_tier_action(TierAction::Fetched(Q, portion), &mut effects);
         }
@@ -435,7 +435,7 @@ impl TierModel {
     fn consume(&mut self, set: &mut TestSet) {
         let mut reply = get(set);
         while !matches!(reply, Reply::Got { .. }) && set.machine.tier().windows.is_waiting(Q) {
-            let portion = set.machine.next_portion(Q, 1000).unwrap();
+            let portion = set.machine.view().next_portion(Q, 1000).unwrap();
             let kept = Vec::from_iter(
                 self.ready
                     .iter()

@@ -31,7 +31,7 @@ impl TestSet {
 
     /// Publishes one message of an entry, and returns whether it was stored.
     fn publish_entry(&mut self, publisher: &str, number: u64, remaining: u16) -> bool {
-        let before = self.machine.queue_stats(Q).unwrap().ready;
+        let before = self.machine.view().queue_stats(Q).unwrap().ready;
         let run = Enqueue {
             queue: Q,
             first: Position::new(self.index + 1, 0),
@@ -49,7 +49,7 @@ impl TestSet {
             number,
         };
         self.run(Command::EnqueueDeduplicated(Box::new((run, key.into()))));
-        self.machine.queue_stats(Q).unwrap().ready > before
+        self.machine.view().queue_stats(Q).unwrap().ready > before
     }
 
     fn annotate(&mut self, no: u64, name: &str, value: &[u8]) {
@@ -62,6 +62,7 @@ impl TestSet {
 
     fn annotated(&self, first: Position, count: u32) -> Vec<Annotations> {
         self.machine
+            .view()
             .annotations()
             .of(Q, first, count)
             .into_values()

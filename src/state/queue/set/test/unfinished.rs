@@ -74,7 +74,7 @@ fn requeued_messages_return_in_steps_and_are_neither_overtaken_nor_dropped() {
             delivered_entries(&effects),
             Vec::from_iter(first..first + 25)
         );
-        assert_eq!(set.machine.unsettled(ConsumerId(1)), None);
+        assert_eq!(set.machine.view().unsettled(ConsumerId(1)), None);
     }
 }
 
@@ -140,7 +140,7 @@ fn rejected_messages_are_dead_lettered_although_their_queue_is_deleted() {
     assert_eq!(
         (
             set.machine.has_queue(Q),
-            set.machine.pending_dead_letters().len()
+            set.machine.lists().pending_dead_letters().len()
         ),
         (false, 20)
     );
@@ -284,7 +284,7 @@ fn deletion_ends_leases_in_steps_and_leaves_a_new_queue_alone() {
         set.run(delete.clone());
         set.run(after);
         assert_eq!(set.machine.totals().unsettled, 0);
-        assert!(set.machine.unsettled(ConsumerId(1)).unwrap().0 > 10);
+        assert!(set.machine.view().unsettled(ConsumerId(1)).unwrap().0 > 10);
         set.restart_with(&pages);
         set.run(Command::Create {
             queue: Q,
@@ -292,7 +292,7 @@ fn deletion_ends_leases_in_steps_and_leaves_a_new_queue_alone() {
         });
         let later = publish(&mut set, &[0]);
         (0..20).for_each(|_| drop(set.tick(1)));
-        assert_eq!(set.machine.unsettled(ConsumerId(1)), None);
+        assert_eq!(set.machine.view().unsettled(ConsumerId(1)), None);
         assert_eq!(delivered_entries(&set.consume(2, 100)), [later]);
     }
 }
@@ -321,7 +321,7 @@ fn purge_or_deletion_during_a_requeue_keeps_the_dead_letters_of_the_length_limit
             set.run(CLOSE);
             (0..steps).for_each(|_| drop(set.tick(1)));
             assert_eq!(reply(&mut set, removal.clone()), Reply::Count(5));
-            assert_eq!(set.machine.pending_dead_letters().len(), 20);
+            assert_eq!(set.machine.lists().pending_dead_letters().len(), 20);
         }
     }
 }

@@ -48,12 +48,18 @@ fn queries_fail_while_a_page_is_unreadable_and_no_message_is_lost() {
     ] {
         let (mut set, error) = paged_set(plain());
         *error.lock() = Some(failure);
-        assert_eq!(set.machine.live_positions(0, u64::MAX), Err(failure.into()));
-        let browsed = set.machine.browse(Q, MessageState::Ready, 0, MESSAGES);
+        assert_eq!(
+            set.machine.messages().live_positions(0, u64::MAX),
+            Err(failure.into())
+        );
+        let browsed = set
+            .machine
+            .view()
+            .browse(Q, MessageState::Ready, 0, MESSAGES);
         assert_eq!(browsed, Err(failure));
 
         *error.lock() = None;
-        let live = set.machine.live_runs(0, u64::MAX);
+        let live = set.machine.messages().live_runs(0, u64::MAX);
         assert_eq!(live.len() as u64, MESSAGES);
         assert_eq!(delivered(&set.consume(1, 30_000)).len() as u64, MESSAGES);
     }
@@ -69,9 +75,9 @@ fn stream_is_read_whole_after_a_read_error() {
     };
     let failure = PageError::Unreadable { id: 1 };
     *error.lock() = Some(failure);
-    assert_eq!(set.machine.view_stream(&query), Err(failure));
+    assert_eq!(set.machine.view().view_stream(&query), Err(failure));
     *error.lock() = None;
-    let view = set.machine.view_stream(&query).unwrap().unwrap();
+    let view = set.machine.view().view_stream(&query).unwrap().unwrap();
     assert_eq!(view.runs.first().map(|run| run.offset), Some(5));
 }
 
@@ -80,7 +86,10 @@ fn corrupt_page_stops_the_state_machine() {
     let (set, error) = paged_set(plain());
     let failure = PageError::Damaged { id: 1 };
     *error.lock() = Some(failure);
-    assert_eq!(set.machine.live_positions(0, u64::MAX), Err(failure.into()));
+    assert_eq!(
+        set.machine.messages().live_positions(0, u64::MAX),
+        Err(failure.into())
+    );
     assert_eq!(set.machine.page_error(), Some(failure));
 }
 

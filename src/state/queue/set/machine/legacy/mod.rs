@@ -25,7 +25,7 @@ impl SetMachine {
         }
         if self.level() < ClusterLevel::SEVENTH && level >= ClusterLevel::SEVENTH {
             // Replicas restored from an earlier snapshot do not know any of this.
-            self.forget_expiry_times();
+            self.change_lists().forget_expiry_times();
             self.deleted.clear();
             self.queues
                 .values_mut()

@@ -12,12 +12,12 @@
 //! After `dispatch`, no message is left that could be leased ahead.
 
 use crate::set::consumers::{Consumer, TakenLeases};
-use crate::set::machine::SetMachine;
+use crate::set::machine::parts::Deliveries;
 use crate::set::machine::{work_queue, work_queue_mut};
 use crate::set::model::{Effect, Effects};
 use leveret_base::{ConsumerId, QueueId, limits};
 
-impl SetMachine {
+impl Deliveries<'_> {
     /// Returns the consumer if it can use read-ahead: it removes messages from a queue.
     fn read_ahead_consumer(&mut self, id: ConsumerId) -> Option<&mut Consumer> {
         let consumer = self.context.consumers.get_mut(&id)?;
@@ -45,9 +45,9 @@ impl SetMachine {
             .get(&id)
             .map(|consumer| consumer.queue);
         let awaited = queue
-            .and_then(|queue| work_queue(&self.queues, queue))
+            .and_then(|queue| work_queue(self.queues, queue))
             .is_some_and(|queue| {
-                queue.awaits_recall(&self.context)
+                queue.awaits_recall(self.context)
                     && queue
                         .recalls()
                         .awaited()
@@ -79,7 +79,7 @@ impl SetMachine {
 
     /// Ends the wait for read-ahead messages. A consumer that still has some gets no more until its node requests read-ahead again.
     pub(crate) fn end_contention(&mut self, id: QueueId, effects: &mut Effects) {
-        let Some(queue) = work_queue_mut(&mut self.queues, id) else {
+        let Some(queue) = work_queue_mut(self.queues, id) else {
             return;
         };
         if let Some(consumer) = queue.end_contention()
@@ -88,6 +88,6 @@ impl SetMachine {
         {
             consumer.read_ahead = 0;
         }
-        queue.dispatch(&mut self.context, effects);
+        queue.dispatch(self.context, effects);
     }
 }

@@ -252,7 +252,7 @@ impl SetMachine {
             && let Some(arrival) = self.transfers.arrivals.remove(&queue)
         {
             self.context.garbage.add_pages(arrival.pages().copied());
-            self.release_purged_pages();
+            self.deliveries().release_purged_pages();
         }
     }
 }

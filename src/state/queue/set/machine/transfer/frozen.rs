@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::set::consumers::Consumer;
 use crate::set::index::{PageAccess, PageError, Pages, Relocation, Timer, encode_page};
 use crate::set::machine::SetMachine;
+use crate::set::machine::parts::Deliveries;
 use crate::set::model::LateReason;
 use crate::set::model::{Effect, Effects, Reply};
 use leveret_base::coding::{CodecError, Reader, Stored, Writer};
@@ -62,6 +63,7 @@ impl FrozenQueue {
     pub(super) fn visit_in_memory(&self, mut each: impl FnMut(PositionRun)) {
         let mut store = PageAccess::new(Box::new(EmptyPages));
         self.state
+            .messages()
             .visit_live(0, u64::MAX, store.get_mut(), &mut |_, run, _| each(run));
     }
 
@@ -136,7 +138,7 @@ impl SetMachine {
         if is_busy || self.context.consumers.iter().any(must_stay) {
             return Reply::InUse;
         }
-        self.remember_receipts(id);
+        self.deliveries().remember_receipts(id);
         let mut state = Box::new(Self::new(Box::new(EmptyPages)));
         state.context.rules = self.context.rules;
         self.move_queue(id, &mut state);
@@ -167,7 +169,7 @@ impl SetMachine {
             frozen.state.move_queue(id, self);
             self.moved.remove(&id);
             self.deleted.remove(id);
-            self.recount_channels(&channels, effects);
+            self.deliveries().recount_channels(&channels, effects);
             if let Some(letters) = self
                 .queues
                 .get_mut(&id)
@@ -176,7 +178,11 @@ impl SetMachine {
                 // After a recovery, two broker sets can have copies of this queue.
                 letters.renew_source(id, self.index, &self.context);
             }
-            effects.extend(self.outgoing_of(id).map(|(list, _)| Effect::Outgoing(list)));
+            effects.extend(
+                self.lists()
+                    .outgoing_of(id)
+                    .map(|(list, _)| Effect::Outgoing(list)),
+            );
         }
         let Some(queue) = self.queues.get_mut(&id) else {
             return Reply::NoQueue;
@@ -205,9 +211,9 @@ impl SetMachine {
                 .values()
                 .flat_map(|queue| queue.all_pages()),
         );
-        self.release_purged_pages();
+        self.deliveries().release_purged_pages();
         let channels = frozen.channels();
-        self.recount_channels(&channels, effects);
+        self.deliveries().recount_channels(&channels, effects);
         // A connection closes its session only in the sets in which it has a consumer.
         let sessions: BTreeSet<_> = channels
             .into_iter()
@@ -215,19 +221,6 @@ impl SetMachine {
             .collect();
         for (pipe, session) in sessions {
             self.context.consumers.forget_if_unused(pipe, session);
-        }
-    }
-
-    /// Counts the unsettled messages of those channels again that have a limit.
-    fn recount_channels(
-        &mut self,
-        channels: &BTreeMap<(SessionId, u16), PipeId>,
-        effects: &mut Effects,
-    ) {
-        for (key @ &(session, channel), pipe) in channels {
-            if let Some(limit) = self.context.consumers.limit_of(*key) {
-                self.limit_channel(*pipe, session, channel, limit, effects);
-            }
         }
     }
 
@@ -263,6 +256,21 @@ impl SetMachine {
         #[cfg(any(test, feature = "sim"))]
         {
             (self.needs_check, to.needs_check) = (true.into(), true.into());
+        }
+    }
+}
+
+impl Deliveries<'_> {
+    /// Counts the unsettled messages of those channels again that have a limit.
+    fn recount_channels(
+        &mut self,
+        channels: &BTreeMap<(SessionId, u16), PipeId>,
+        effects: &mut Effects,
+    ) {
+        for (key @ &(session, channel), pipe) in channels {
+            if let Some(limit) = self.context.consumers.limit_of(*key) {
+                self.limit_channel(*pipe, session, channel, limit, effects);
+            }
         }
     }
 }

@@ -24,6 +24,7 @@ pub use self::plan::TransferPlan;
 use super::SetMachine;
 use super::work_queue_mut;
 use crate::set::consumers::receiver_of;
+use crate::set::machine::parts::Deliveries;
 use crate::set::model::{Command, Effect, Effects, Reply, Source, TransferAction};
 use leveret_base::{ConsumerId, QueueId, Timestamp, fields};
 
@@ -122,7 +123,7 @@ impl SetMachine {
                 Reply::Done
             }
             TransferAction::Resume { consumer, first } => {
-                return self.resume_consumer(consumer, first, effects);
+                return self.deliveries().resume_consumer(consumer, first, effects);
             }
             TransferAction::Settle {
                 set,
@@ -132,7 +133,7 @@ impl SetMachine {
             } => {
                 let (consumer, claim) = (
                     receiver_of(queue),
-                    Some(self.claim_from(set, queue, no, claim)),
+                    Some(self.view().claim_from(set, queue, no, claim)),
                 );
                 return self.perform(
                     source,
@@ -149,7 +150,9 @@ impl SetMachine {
         };
         effects.push(Effect::Reply(source, reply));
     }
+}
 
+impl Deliveries<'_> {
     fn resume_consumer(&mut self, id: ConsumerId, first: u64, effects: &mut Effects) {
         effects.push(Effect::Recalled(id));
         let Some(consumer) = self.context.consumers.get(&id) else {
@@ -161,9 +164,9 @@ impl SetMachine {
                 .into_iter()
                 .filter_map(|run| run.from_no(first));
             effects.extend(unsent.map(Effect::Deliver));
-        } else if let Some(queue) = work_queue_mut(&mut self.queues, consumer.queue) {
-            queue.move_reader_back(id, first, &mut self.context);
-            queue.dispatch(&mut self.context, effects);
+        } else if let Some(queue) = work_queue_mut(self.queues, consumer.queue) {
+            queue.move_reader_back(id, first, self.context);
+            queue.dispatch(self.context, effects);
         }
     }
 }

@@ -4,6 +4,7 @@ use super::arrival::{CopyProgress, TransferStep};
 use crate::set::index::{NEVER, PageContext, PageError, PageRef, RUNS_MAX, Run, SlotLayout};
 use crate::set::machine::SetMachine;
 use crate::set::machine::live_positions::merge;
+use crate::set::machine::parts::QueueView;
 use crate::set::queue::Queue;
 use leveret_base::{Limit, LiveRun, Position, PositionRun, QueueId, SetId};
 
@@ -118,7 +119,7 @@ impl SetMachine {
         let mut live = self
             .context
             .store
-            .query(|store| owner.first_runs(queue, first, &mut last, store))?;
+            .query(|store| owner.view().first_runs(queue, first, &mut last, store))?;
         // No later step returns to these entries, and a commit may yet add their staged publishes to the queue.
         let staged = self
             .staged
@@ -208,10 +209,12 @@ impl SetMachine {
             is_last,
         }))
     }
+}
 
+impl QueueView<'_> {
     /// Returns a queue's messages in the entries from `first` to `last`, in position order. It lowers `last` if they are too many.
     pub(crate) fn first_runs(
-        &self,
+        self,
         queue: &Queue,
         first: u64,
         last: &mut u64,

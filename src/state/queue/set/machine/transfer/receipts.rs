@@ -1,16 +1,16 @@
 //! Recognises the positions that a queue's messages had before a transfer. HTTP clients hold them in their receipts.
 
 use crate::set::consumers::{queue_of, receiver_of};
-use crate::set::machine::SetMachine;
+use crate::set::machine::parts::{Deliveries, QueueView};
 use crate::set::machine::work_queue_mut;
 use crate::set::model::ReceiptClaim;
 use crate::set::queue::EarlierReceipt;
 use leveret_base::{ConsumerId, Position, QueueId, SetId};
 
-impl SetMachine {
+impl Deliveries<'_> {
     pub(super) fn remember_receipts(&mut self, id: QueueId) {
         let Some((queue, receiver)) =
-            work_queue_mut(&mut self.queues, id).zip(self.context.consumers.get(&receiver_of(id)))
+            work_queue_mut(self.queues, id).zip(self.context.consumers.get(&receiver_of(id)))
         else {
             return;
         };
@@ -39,13 +39,15 @@ impl SetMachine {
             });
         queue.header_mut().transfer_history_mut().receipts = valid.collect();
     }
+}
 
+impl<'a> QueueView<'a> {
     fn earlier_receipt(
-        &self,
+        self,
         queue: QueueId,
         no: u64,
         claim: ReceiptClaim,
-    ) -> Option<&EarlierReceipt> {
+    ) -> Option<&'a EarlierReceipt> {
         let receipt = self
             .queues
             .get(&queue)?
@@ -58,7 +60,7 @@ impl SetMachine {
 
     /// Returns a claim of this set with its message's present position. That differs if the queue has left the set and returned.
     pub(crate) fn current_claim(
-        &self,
+        self,
         holder: ConsumerId,
         no: u64,
         claim: ReceiptClaim,
@@ -72,7 +74,7 @@ impl SetMachine {
 
     /// Like [`Self::current_claim`], for a claim of another set. An unknown one gets a position at which no message is.
     pub(super) fn claim_from(
-        &self,
+        self,
         set: SetId,
         queue: QueueId,
         no: u64,

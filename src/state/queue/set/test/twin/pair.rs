@@ -165,16 +165,24 @@ impl Pair {
     fn forward(&mut self, command: &mut Command) {
         let (letter, copies) = match command {
             Command::DeadLettered { queue, id } => {
-                let pending = self.machine.outgoing_after(OutgoingList::of(*queue), 0);
+                let pending = self
+                    .machine
+                    .lists()
+                    .outgoing_after(OutgoingList::of(*queue), 0);
                 (pending.into_iter().find(|letter| letter.id == *id), 0)
             }
             Command::Forwarded(report) => {
-                let lists: Vec<_> = self.machine.outgoing_of(report.list.queue).collect();
+                let lists: Vec<_> = self
+                    .machine
+                    .lists()
+                    .outgoing_of(report.list.queue)
+                    .collect();
                 report.list = lists
                     .get(report.first as usize % lists.len().max(1))
                     .map_or(report.list, |(list, _)| *list);
                 let batch = self
                     .machine
+                    .lists()
                     .outgoing_batch(report.list, report.first, 1)
                     .unwrap();
                 let letter = batch.source.and(batch.messages.first().copied());
@@ -227,10 +235,11 @@ impl Pair {
     fn compare_acceptances(&mut self) {
         let lists = self
             .machine
+            .lists()
             .outgoing()
             .filter(|(list, _)| list.target.is_none());
         let pending: Vec<_> = lists
-            .flat_map(|(list, _)| self.machine.outgoing_after(list, 0))
+            .flat_map(|(list, _)| self.machine.lists().outgoing_after(list, 0))
             .collect();
         self.model.accepted.retain(|(queue, id, _)| {
             pending
@@ -239,6 +248,7 @@ impl Pair {
         });
         let accepted = pending.iter().flat_map(|letter| {
             self.machine
+                .lists()
                 .dead_letter_accepted_by(letter)
                 .into_iter()
                 .map(|target| (letter.queue, letter.id, target))
@@ -301,6 +311,7 @@ impl Pair {
         assert_eq!(seen, std::mem::take(&mut self.model.seen).normalized());
         assert_eq!(
             self.machine
+                .view()
                 .queues()
                 .map(|(id, stats)| (
                     id,
@@ -316,6 +327,7 @@ impl Pair {
         for (queue, dead) in &self.model.detached {
             let kept = self
                 .machine
+                .lists()
                 .outgoing_of(*queue)
                 .map(|(_, count)| count)
                 .sum::<u64>();
@@ -325,6 +337,7 @@ impl Pair {
             let position = self.second.current(*queue, message.position);
             let stored = self
                 .machine
+                .view()
                 .annotations()
                 .of(*queue, position, 1)
                 .remove(&position)

@@ -34,7 +34,7 @@ fn act(machine: &mut SetMachine, queue: QueueId, action: TransferAction) -> Repl
         Vec::new(),
     );
     machine.perform(source, 0, action.on(queue), &mut effects);
-    machine.live_positions(0, u64::MAX).unwrap();
+    machine.messages().live_positions(0, u64::MAX).unwrap();
     let Some(Effect::Reply(_, reply)) = effects.pop() else {
         panic!("no reply")
     };
