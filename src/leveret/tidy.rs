@@ -80,6 +80,13 @@ const MESSAGE_PATH: &[&str] = &[
 /// CMQ and SNS never import SQS, and reuse its type names for their own equivalents.
 const DIALECTS: &[&str] = &["protocols/http-queues/cmq/", "protocols/http-queues/sns/"];
 
+/// The large types, with the most methods and files that each may have. New work goes into one of their parts.
+const LARGE_TYPES: [(&str, usize, usize); 3] = [
+    ("SetMachine", 132, 28),
+    ("Cluster", 81, 13),
+    ("Broker", 109, 24),
+];
+
 const LINES_MAX: usize = 600;
 const LINE_WIDTH_MAX: usize = 140;
 
@@ -197,11 +204,10 @@ fn only_the_state_machines_ask_for_a_feature_of_an_earlier_level() {
     for (name, text) in sources() {
         let is_exempt = is_test(&name) || name.starts_with("state/");
         for line in code(&text).filter(|_| !is_exempt) {
-            for rest in line
-                .split("(Feature::")
-                .chain(line.split("::Feature::"))
-                .filter(|rest| !line.starts_with(rest))
-            {
+            let uses = line
+                .match_indices("Feature::")
+                .filter(|(at, _)| line[..*at].ends_with(['(', ':']));
+            for rest in uses.map(|(at, path)| &line[at + path.len()..]) {
                 let feature = rest.split(|c: char| !c.is_alphanumeric()).next().unwrap();
                 assert!(
                     newest.contains(&format!(" {feature},")),
@@ -242,6 +248,38 @@ fn layered_modules_use_only_lower_ones() {
                 }
             }
         }
+    }
+}
+
+#[test]
+fn the_large_types_do_not_grow() {
+    let sources = sources();
+    for (name, methods_max, files_max) in LARGE_TYPES {
+        let count = |text: &str| {
+            let mut is_inside = false;
+            let methods = code(text).filter(|line| {
+                if line.starts_with(['i', '}']) {
+                    is_inside = line.starts_with("impl ")
+                        && line.split([' ', ':']).rev().take(2).eq(["{", name])
+                        && !line.contains(" for ");
+                }
+                let is_item = line
+                    .strip_prefix("    ")
+                    .is_some_and(|rest| !rest.starts_with(' '));
+                is_inside && is_item && line.contains(" fn ")
+            });
+            methods.count()
+        };
+        let product = sources.iter().filter(|(file, _)| !is_test(file));
+        let counts: Vec<usize> = product
+            .map(|(_, text)| count(text))
+            .filter(|count| *count > 0)
+            .collect();
+        let (methods, files) = (counts.iter().sum(), counts.len());
+        assert!(
+            (1..=methods_max).contains(&methods) && files <= files_max,
+            "{name} has {methods} methods in {files} files"
+        );
     }
 }
 

@@ -91,7 +91,7 @@ impl InvariantChecker {
     /// Checks the checksums that `doctor` compares, which also cover the topology.
     pub fn check_checksums(&mut self, world: &World) {
         for (at, cluster) in world.serving() {
-            for (set, StateChecksum { index, value }) in cluster.state_checksums() {
+            for (set, StateChecksum { index, value }) in cluster.reports().state_checksums() {
                 let (first, before) = self.checksums.entry((set, index)).or_insert((at, value));
                 if std::mem::replace(before, value) != value {
                     let (first, at) = (*first + 1, at + 1);

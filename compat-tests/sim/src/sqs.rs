@@ -26,7 +26,7 @@ pub async fn create_key(world: &World) {
             id: KEY.0.to_owned(),
             user: "guest".to_owned(),
             vhost: "/".to_owned(),
-            sealed: services.node.cluster.seal_secret(KEY.0, KEY.1)?,
+            sealed: services.node.cluster.secrets().seal_secret(KEY.0, KEY.1)?,
             note: String::new(),
         };
         let direct = services.direct();

@@ -81,7 +81,7 @@ impl Balancer {
         if !self.cluster.topology_group().is_leader() {
             return BTreeSet::new();
         }
-        let unreachable = self.cluster.health().unreachable();
+        let unreachable = self.cluster.monitor().health().unreachable();
         self.cluster.topology().read(|topology| {
             let is_healthy = |set: &&SetRecord| {
                 let is_at_home = |node: &&NodeId| {
@@ -160,7 +160,7 @@ impl Balancer {
             .with_history(read)
             .filter(|_| sets.len() > 1)?;
         // A move waits for every node that may have publishers.
-        let health = self.cluster.health();
+        let health = self.cluster.monitor().health();
         if nodes
             .iter()
             .any(|node| summary.node(node.id).is_none() && !health.is_presumed_lost(node.id))

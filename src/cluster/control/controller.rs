@@ -55,7 +55,7 @@ pub async fn watch_nodes(controller: Arc<Controller>, timeouts: FailureTimeouts)
             () = tokio::time::sleep(OBSERVATION_INTERVAL) => {}
             () = set_replied.notified() => {}
         }
-        match cluster.observe_absences() {
+        match cluster.monitor().observe_absences() {
             true => {
                 controller
                     .check_nodes(timeouts, &mut done, &set_replied)
@@ -87,7 +87,7 @@ impl Controller {
         let (nodes, sets) = self.cluster.records();
 
         self.remove_excluded(&nodes).await;
-        let health = self.cluster.health();
+        let health = self.cluster.monitor().health();
         let (expired, mut failed) = (health.absent_for(timeouts.leases), health.failed());
         // A node may have restarted since its record was read.
         failed.retain(|id, (incarnation, _)| {
@@ -184,7 +184,7 @@ impl Controller {
                 }
             };
             let leaderless = handle.group().is_some_and(|group| group.leader().is_none());
-            if leaderless || self.cluster.set_level_lags(handle) {
+            if leaderless || self.cluster.membership().set_level_lags(handle) {
                 continue;
             }
             let pending = handle.send_request(&Command::CloseNode {

@@ -114,7 +114,13 @@ fn log_elections(cluster: &Cluster, to_log: &LeaderChanges) {
     if !to_log.new_leaders.is_empty() {
         let new_leaders = to_log.new_leaders.iter();
         let new_leaders: Vec<String> = new_leaders
-            .map(|(node, sets)| format!("{} leads {}", cluster.name_of(*node), format_sets(sets)))
+            .map(|(node, sets)| {
+                format!(
+                    "{} leads {}",
+                    cluster.reports().name_of(*node),
+                    format_sets(sets)
+                )
+            })
             .collect();
         tracing::info!("new leaders: {}", new_leaders.join("; "));
     }
@@ -129,7 +135,7 @@ fn log_elections(cluster: &Cluster, to_log: &LeaderChanges) {
         tracing::warn!(
             "these Raft groups have no leader: {}; they are unavailable until a quorum of their members can reach each other ({}){}",
             format_sets(&to_log.leaderless),
-            cluster.names_of(&members),
+            cluster.reports().names_of(&members),
             cluster.neighbours().unreachable_suffix()
         );
     }

@@ -67,12 +67,18 @@ pub async fn run(cluster: Arc<Cluster>) {
 async fn expire_queues(cluster: &Cluster, disruption: &Mutex<Disruption>) {
     loop {
         let overdue = cluster.effects().overdue.take().await;
-        let (mut nodes, health) = (cluster.records().0, cluster.health());
+        let (mut nodes, health) = (cluster.records().0, cluster.monitor().health());
         let (failed, stopped) = (health.failed(), health.stopped());
         nodes.retain(|node| !failed.contains_key(&node.id) && !stopped.contains(&node.id));
         let begin = Instant::now();
-        let serving = join_all(nodes.iter().map(|node| cluster.is_serving_clients(node.id))).await;
-        if serving.contains(&false) || may_be_split(cluster, &cluster.health().cut_off()) {
+        let serving = join_all(
+            nodes
+                .iter()
+                .map(|node| cluster.lease_service().is_serving_clients(node.id)),
+        )
+        .await;
+        if serving.contains(&false) || may_be_split(cluster, &cluster.monitor().health().cut_off())
+        {
             disruption.lock().notice(Instant::now());
         } else {
             // A client that was held up gets as much time again for its next request.
@@ -98,7 +104,7 @@ async fn restart_timers(cluster: &Cluster, disruption: &Mutex<Disruption>) {
     let mut silent = BTreeSet::new();
     loop {
         sleep(INTERVAL).await;
-        let earlier = std::mem::replace(&mut silent, cluster.health().cut_off());
+        let earlier = std::mem::replace(&mut silent, cluster.monitor().health().cut_off());
         if !may_be_split(cluster, &silent) {
             continue;
         }

@@ -147,8 +147,8 @@ impl FeatureLevels {
     }
 
     async fn raise_if_supported(&self, level: ClusterLevel) {
-        let is_new = self.cluster.is_new();
-        if !self.cluster.is_level_held().await
+        let is_new = self.cluster.membership().is_new();
+        if !self.cluster.membership().is_level_held().await
             && let Ok((next, _)) = self.lowest_supported_level(&self.members()).await
             && next > level
             && self.raise_to(next).await.is_ok()
@@ -269,7 +269,7 @@ impl FeatureLevels {
         for (_, handle) in self.cluster.sets() {
             // The local set has no group.
             let leads = handle.group().is_none_or(|group| group.is_leader());
-            if leads && self.cluster.set_level_lags(handle) {
+            if leads && self.cluster.membership().set_level_lags(handle) {
                 handle.push(&Command::EnableLevel { level });
                 handle.kick();
             }

@@ -98,6 +98,10 @@ pub use sets::lifecycle::{LeaveReason, Lifecycle};
 pub use sets::pause::PauseError;
 pub use sets::records::MembershipStatus;
 pub use sets::report::{MemberProgress, ReplicaReport};
+pub use sets::services::{
+    CheckIns, ClusterReports, ClusterSecrets, HealthMonitor, LeaseService, OwnMembership,
+    PipeFlusher, PolicyService, QueuePlacer, Tiering,
+};
 pub use sets::stats::{NodeResponse, StatsService};
 pub use sets::tier::TierService;
 pub use sets::topology_lease::{LeaseStatus, TopologyLease};

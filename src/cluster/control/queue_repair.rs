@@ -243,7 +243,7 @@ fn repair_command(
     };
     Some(match (repair, &record) {
         (QueueRepair::Attach, _) => return None,
-        (QueueRepair::Create, Some(record)) => cluster.creation_of(record, set),
+        (QueueRepair::Create, Some(record)) => cluster.policies().creation_of(record, set),
         (QueueRepair::Open, _) => change(PartChange::Open),
         (QueueRepair::Release, _) => change(PartChange::Release { active: None }),
         (QueueRepair::Delete | QueueRepair::Create, _) => Command::delete(queue),

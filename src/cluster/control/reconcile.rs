@@ -156,18 +156,23 @@ impl Reconciler {
         let (Some(remote), Some(group)) = (table.remote(set), cluster.group_of(set)) else {
             return;
         };
-        let (lags, is_serving) = (cluster.lags(&group), remote.serving_replica().is_some());
+        let (lags, is_serving) = (
+            cluster.monitor().lags(&group),
+            remote.serving_replica().is_some(),
+        );
         if let Some(hosted) = cluster.options().hub.hosted(set) {
             let was_closed = hosted.ring.is_closed();
             hosted.ring.set_closed(
-                lags || cluster.is_stalled() || (was_closed && !cluster.has_caught_up(&group)),
+                lags || cluster.monitor().is_stalled()
+                    || (was_closed && !cluster.monitor().has_caught_up(&group)),
             );
         }
         if is_serving && lags {
             tracing::info!(%set, "this node's replica is behind; its clients use the other replicas until it has caught up");
             table.mark_not_hosted(set);
             remote.fall_back().await;
-        } else if !is_serving && cluster.has_caught_up(&group) && remote.take_over().await {
+        } else if !is_serving && cluster.monitor().has_caught_up(&group) && remote.take_over().await
+        {
             table.mark_hosted(set);
             tracing::info!(%set, "the replica here now serves this node's clients");
         }

@@ -69,7 +69,7 @@ impl ControlPlane {
                 token,
             } => self.members.admit_node(name, address, token).await,
             PeerRequest::Status => Ok(PeerResponse::Text(self.status.status().await)),
-            PeerRequest::Report => Ok(PeerResponse::Text(self.cluster.report().0)),
+            PeerRequest::Report => Ok(PeerResponse::Text(self.cluster.reports().report().0)),
             PeerRequest::JoinOther { member } => Ok(self.members.join_other(member).await),
             PeerRequest::Recall { .. } => {
                 let options = self.cluster.options();
@@ -79,16 +79,20 @@ impl ControlPlane {
                     request,
                 ))
             }
-            PeerRequest::Usage => Ok(PeerResponse::Usage(self.cluster.usage())),
-            PeerRequest::CheckIn { node } => Ok(self.cluster.handle_check_in(node)),
-            PeerRequest::Lease(request) => Ok(self.cluster.handle_lease_request(request).await),
+            PeerRequest::Usage => Ok(PeerResponse::Usage(self.cluster.membership().usage())),
+            PeerRequest::CheckIn { node } => Ok(self.cluster.check_ins().handle_check_in(node)),
+            PeerRequest::Lease(request) => Ok(self
+                .cluster
+                .lease_service()
+                .handle_lease_request(request)
+                .await),
             PeerRequest::ReleaseReplica(request) => {
                 Ok(self.reconciler.handle_release(request).await)
             }
             PeerRequest::Level => Ok(PeerResponse::Level(
                 self.cluster.options().upgrades.supported,
             )),
-            PeerRequest::HoldsLevel => Ok(match self.cluster.keeps_level() {
+            PeerRequest::HoldsLevel => Ok(match self.cluster.membership().keeps_level() {
                 true => PeerResponse::Acknowledged,
                 false => {
                     PeerResponse::Refused("the node does not hold the feature level".to_owned())
@@ -98,7 +102,7 @@ impl ControlPlane {
             PeerRequest::Identify(card) => Ok(self
                 .cluster
                 .neighbours()
-                .handle_identify(&card, self.cluster.condition())),
+                .handle_identify(&card, self.cluster.monitor().condition())),
             PeerRequest::Drain { node, drain } => {
                 let state = match drain {
                     true => NodeState::Draining,
@@ -112,12 +116,13 @@ impl ControlPlane {
             // The hub passes the steps of a recovery to `SetRecovery`.
             PeerRequest::Recover(_) => Ok(PeerResponse::Refused(UNSUPPORTED.to_owned())),
             PeerRequest::Place { .. } => Ok(self.mover.place_queue(request).await),
-            PeerRequest::ReadBucket(set) => Ok(self.cluster.read_bucket(set).await),
+            PeerRequest::ReadBucket(set) => Ok(self.cluster.tiering().read_bucket(set).await),
             PeerRequest::Transfer(request) => Ok(self.mover.handle_transfer_request(request).await),
             PeerRequest::Release { vhost, queue } => self.mover.unpin_queue(&vhost, &queue).await,
             PeerRequest::Load(report) => Ok(self.cluster.load().handle_load_report(*report)),
             PeerRequest::Flush { set } => self
                 .cluster
+                .flusher()
                 .flush(set)
                 .await
                 .map(|()| PeerResponse::Acknowledged),
@@ -127,9 +132,9 @@ impl ControlPlane {
                     None => PeerResponse::Refused("the request needs a log entry".to_owned()),
                 })
             }
-            PeerRequest::AwaitPolicies => {
-                Ok(PeerResponse::Sets(self.cluster.await_policies_here().await))
-            }
+            PeerRequest::AwaitPolicies => Ok(PeerResponse::Sets(
+                self.cluster.policies().await_policies_here().await,
+            )),
             PeerRequest::Stats(question) => {
                 Ok(self.cluster.stats_service().handle_request(question).await)
             }

@@ -132,7 +132,7 @@ impl RunnerAssignments {
                 drop(timeout(CHECK_INTERVAL, changes.changed()).await);
                 continue;
             }
-            if let Some(at) = cluster.check_in(REQUEST_TIMEOUT).await {
+            if let Some(at) = cluster.check_ins().check_in(REQUEST_TIMEOUT).await {
                 let was_valid = self.is_valid();
                 // The work may have been reassigned while this node was unreachable.
                 if was_valid
@@ -175,7 +175,7 @@ impl RunnerAssignments {
                     vhost,
                     name,
                     "assigning a {component} to {}",
-                    cluster.name_of(*node)
+                    cluster.reports().name_of(*node)
                 );
             }
             let command = TopologyCommand::Members(MembersCommand::AssignRunners(runners));
@@ -186,7 +186,7 @@ impl RunnerAssignments {
 
     /// Returns the availability of each node.
     fn availability(&self) -> BTreeMap<NodeId, Availability> {
-        let (nodes, health) = (self.cluster.records().0, self.cluster.health());
+        let (nodes, health) = (self.cluster.records().0, self.cluster.monitor().health());
         let (unreachable, absent) = (
             health.without_heartbeat(),
             health.absent_for(REASSIGN_AFTER),

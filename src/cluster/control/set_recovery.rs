@@ -210,7 +210,7 @@ impl SetRecovery {
             ));
         }
         surveys.iter().find(|survey| survey.is_stopped).map_or(Ok(()), |stopped| {
-            let name = self.cluster.name_of(stopped.node);
+            let name = self.cluster.reports().name_of(stopped.node);
             Err(format!("{name} has a replica of {} that is not running yet; try again, and read that node's log", set.title()))
         })
     }
@@ -264,11 +264,12 @@ impl SetRecovery {
                 "a quorum of the voters of {title} responds, so it should elect a leader; read their logs"
             ));
         }
-        let candidates = &(&lost & &(&included & &staying)) - &cluster.health().unreachable();
+        let candidates =
+            &(&lost & &(&included & &staying)) - &cluster.monitor().health().unreachable();
         if !candidates.is_empty() {
             return Err(format!(
                 "{} did not respond, but may be running; try again, or first stop any node that has lost its data",
-                cluster.names_of(&candidates)
+                cluster.reports().names_of(&candidates)
             ));
         }
         Ok(RecoveryPlan {
@@ -289,10 +290,13 @@ impl SetRecovery {
         if plan.lost != confirmed {
             return Err(format!(
                 "the nodes that do not respond are {}, which is not the list in --lost; run the command without --confirm",
-                self.cluster.names_of(&plan.lost)
+                self.cluster.reports().names_of(&plan.lost)
             ));
         }
-        let removed = format!("The cluster removes {}.", self.cluster.names_of(&plan.lost));
+        let removed = format!(
+            "The cluster removes {}.",
+            self.cluster.reports().names_of(&plan.lost)
+        );
         let result = self.carry_out(plan, may_give_up).await?;
         let advice = match set {
             SetId::TOPOLOGY => {
@@ -330,7 +334,7 @@ impl SetRecovery {
                 "Gave up {title}. Its {queues} queues continue in other sets, without its messages."
             ));
         };
-        let name = self.cluster.name_of(node);
+        let name = self.cluster.reports().name_of(node);
         self.send(node, set, RecoveryStep::Continue)
             .await
             .map_err(|reason| format!("{name}: {reason}"))?;

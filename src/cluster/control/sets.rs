@@ -21,6 +21,7 @@ pub(crate) mod presence;
 pub(crate) mod records;
 pub(crate) mod replicas;
 pub(crate) mod report;
+pub(crate) mod services;
 pub(crate) mod stats;
 pub(crate) mod stop;
 pub(crate) mod tier;
@@ -32,9 +33,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use parking_lot::Mutex;
 
-use crate::health::Absences;
 use crate::options::{ClusterOptions, TierOptions};
 use leveret_base::{NodeId, PipeId, SetId};
 use leveret_log::LogError;
@@ -48,7 +47,6 @@ use crate::rules::UNSUPPORTED;
 
 use crate::neighbours::Neighbours;
 use crate::sets::lifecycle::Lifecycle;
-use crate::sets::placement::Placement;
 use crate::sets::presence::Presence;
 use crate::sets::stats::StatsService;
 use crate::sets::topology_lease::TopologyLease;
@@ -121,19 +119,13 @@ pub struct Cluster {
     turns: Arc<SetTurns>,
     reroutes: Reroutes,
     completed_transfers: tokio::sync::broadcast::Sender<QueueTransfer>,
-    placement: Placement,
     neighbours: Arc<Neighbours>,
     presence: Presence,
     lease: TopologyLease,
     load: LoadMonitor,
     stats_service: StatsService,
     tier: crate::TierService,
-    applied_policies: policies::AppliedPolicies,
-    absences: Mutex<Absences>,
-    /// The start and the duration of the last test write that the disk has stored.
-    last_test_write: Mutex<Option<(tokio::time::Instant, Duration)>>,
-    has_caught_up_once: std::sync::atomic::AtomicBool,
-    lag_max: Duration,
+    services: services::ServiceState,
 }
 
 /// A running replica of the topology.
@@ -158,7 +150,6 @@ impl Cluster {
             tier: crate::TierService::new(&options, &supervisor),
             supervisor,
             lifecycle: Lifecycle::default(),
-            applied_policies: policies::AppliedPolicies::default(),
             load: LoadMonitor::new(
                 &options,
                 Arc::clone(&topology.shared),
@@ -178,14 +169,10 @@ impl Cluster {
             turns: Arc::default(),
             reroutes: Reroutes::default(),
             completed_transfers: tokio::sync::broadcast::Sender::new(64),
-            placement: Placement::new(pipe.node),
             neighbours,
             presence: Presence::new(options.timeouts.leases),
             stats_service: StatsService::default(),
-            absences: Mutex::default(),
-            last_test_write: Mutex::default(),
-            has_caught_up_once: false.into(),
-            lag_max: health::lag_max(options.group_options(SetId::TOPOLOGY).heartbeat),
+            services: services::ServiceState::new(&options),
             options,
         }
     }

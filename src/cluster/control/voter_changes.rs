@@ -66,7 +66,7 @@ impl VoterChanges {
         nodes: &[NodeRecord],
         led_for: Duration,
     ) -> DesiredMembership {
-        let health = self.cluster.node_health();
+        let health = self.cluster.monitor().node_health();
         let current: BTreeSet<NodeId> = self
             .cluster
             .topology_group()
@@ -125,7 +125,7 @@ impl VoterChanges {
             }
         });
         leaders[1..].sort_by_key(|node| *node != self.cluster.node());
-        self.cluster.leaders_with_bucket(set, leaders)
+        self.cluster.tiering().leaders_with_bucket(set, leaders)
     }
 
     /// Takes the next step towards the wanted members, if this node leads the group.
@@ -206,7 +206,7 @@ impl VoterChanges {
         let can_lead = |node: &NodeId| {
             caught_up(node)
                 && heard_within(node, RECENT_CONTACT)
-                && (*node == own || self.cluster.health().may_lead(*node))
+                && (*node == own || self.cluster.monitor().health().may_lead(*node))
         };
         if !desired.voters.contains(&own) {
             let preferred = desired.leaders.iter().copied();

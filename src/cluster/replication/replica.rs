@@ -111,7 +111,7 @@ pub struct SetReplica {
 struct OpenRun {
     source: Source,
     messages: Enqueue,
-    /// See [`SetMachine::counts_whole_messages`].
+    /// See [`leveret_queue::set::QueueView::counts_whole_messages`].
     counts_whole: bool,
 }
 

@@ -60,7 +60,10 @@ impl Running {
     /// The node may not leave its own cluster, or the other cluster does not respond.
     pub async fn join(&self, config: &Config, node: &str) -> Result<bool, String> {
         let member = config.cluster_with_default_listener().peer_address(node)?;
-        join_result(self.cluster.restart_to_join(member).await, &self.standing())
+        join_result(
+            self.cluster.membership().restart_to_join(member).await,
+            &self.standing(),
+        )
     }
 }
 

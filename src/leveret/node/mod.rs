@@ -325,7 +325,7 @@ impl Running {
         };
         objects.create().await?;
         if is_unused {
-            cluster.mark_unused();
+            cluster.membership().mark_unused();
         }
         let alarms = Arc::clone(&node.alarms);
         let search = ClusterSearch::new(&cluster, named, move |apart| alarms.set_apart(apart));
@@ -369,7 +369,7 @@ impl Running {
     /// Returns the node's position in its cluster, which [`join`] and [`leave`] need after the node has stopped.
     #[must_use]
     pub fn standing(&self) -> MembershipStatus {
-        self.cluster.membership_status()
+        self.cluster.membership().membership_status()
     }
 
     /// Applies the reloadable settings: certificates, limits, watermarks and login settings. Unusable certificates are logged, and the
@@ -447,8 +447,8 @@ impl Running {
         self.cluster.yield_leaderships().await;
         self.stop_tasks(&self.core, "some background tasks did not stop in time")
             .await;
-        let standing = self.cluster.conclude_membership();
-        self.cluster.return_lease().await;
+        let standing = self.cluster.membership().conclude_membership();
+        self.cluster.lease_service().return_lease().await;
         if !self.peers.stop(PEERS_STOP_LIMIT).await {
             tracing::warn!("the inter-node listener did not close in time");
         }
@@ -469,7 +469,7 @@ impl Running {
             ended = tasks.stop(STOP_LIMIT) => if !ended {
                 tracing::warn!(tasks = ?tasks.running(), "{timeout_warning}");
             },
-            () = self.cluster.quorum_lost() => {
+            () = self.cluster.monitor().quorum_lost() => {
                 tracing::warn!("abandoning work in progress, because too few nodes are reachable for a quorum");
             }
         }
@@ -486,7 +486,7 @@ async fn persist_feature_level(
     loop {
         changed.borrow_and_update();
         let level = cluster.topology().read(|topology| topology.level());
-        cluster.peer_security().note_level(level);
+        cluster.secrets().peer_security().note_level(level);
         if level > identity.level
             && let Err(error) = identity.raise(level)
         {

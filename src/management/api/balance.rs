@@ -15,7 +15,7 @@ use leveret_topology::{FailoverMode, QueueRecord};
 pub async fn get_report(context: &Context) -> HandlerResult {
     let cluster = &context.node().cluster;
     let ((mode, waiting), load) = (
-        cluster.balance_status(),
+        cluster.reports().balance_status(),
         cluster.load().summary().unwrap_or_default(),
     );
     let (nodes, pinned) = cluster.topology().read(|topology| {
@@ -59,17 +59,21 @@ pub async fn get_report(context: &Context) -> HandlerResult {
 
 /// Returns the state and the load of every broker set.
 pub fn set_rows(cluster: &Cluster) -> Vec<SetBalance> {
-    let rows = cluster.set_conditions().into_iter().map(|one| SetBalance {
-        id: one.set.0,
-        state: one.state.name().to_owned(),
-        disk_used: one.disk_used,
-        load: one.load.map(|load| SetLoad {
-            utilisation: load.utilisation,
-            rate: load.rate,
-            commit_micros: load.commit_micros,
-            message_bytes: load.live_bytes,
-        }),
-    });
+    let rows = cluster
+        .reports()
+        .set_conditions()
+        .into_iter()
+        .map(|one| SetBalance {
+            id: one.set.0,
+            state: one.state.name().to_owned(),
+            disk_used: one.disk_used,
+            load: one.load.map(|load| SetLoad {
+                utilisation: load.utilisation,
+                rate: load.rate,
+                commit_micros: load.commit_micros,
+                message_bytes: load.live_bytes,
+            }),
+        });
     rows.collect()
 }
 
@@ -93,7 +97,7 @@ pub async fn partitions(context: &Context, record: &QueueRecord) -> Vec<Partitio
     });
     let summaries = queue_stats::collect(context, &locations.collect::<Vec<_>>()).await;
     let cluster = &context.node().cluster;
-    let conditions = cluster.set_conditions();
+    let conditions = cluster.reports().set_conditions();
     let rows = record.parts.iter().zip(summaries).map(|(part, summary)| {
         // The controller cannot mark a broker set as unavailable while the topology has no quorum either.
         let lacks_quorum = conditions
@@ -122,7 +126,7 @@ pub fn add_to_queue_row(
     let (pinned, scheduling) = cluster.topology().read(|topology| {
         (
             topology.scheduling().is_pinned(record.id),
-            cluster.queue_scheduling(topology, record),
+            cluster.reports().queue_scheduling(topology, record),
         )
     });
     row["partitions"] = json!(partitions);

@@ -205,7 +205,7 @@ fn consumer_row(
     let record = record(api, consumer.queue);
     let single = record
         .as_ref()
-        .is_some_and(|record| api.node.cluster.config_of(record).single_active);
+        .is_some_and(|record| api.node.cluster.policies().config_of(record).single_active);
     let is_active = match (&record, single) {
         (Some(record), true) => active_consumer(api, record)
             .is_none_or(|active_consumer| active_consumer == consumer.id),

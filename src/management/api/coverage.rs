@@ -62,6 +62,7 @@ pub fn sample(api: &Api, lengths_of: impl Fn(SetId) -> [u64; 3]) -> LengthSample
             .is_some()
     };
     let sets = cluster
+        .monitor()
         .current_replicas()
         .filter(has_leader)
         .chain([cluster.local()]);

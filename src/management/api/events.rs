@@ -98,7 +98,7 @@ struct ClusterState {
 impl ClusterState {
     fn capture(api: &Api, last: &Self, policies_changed: bool) -> Self {
         let (cluster, alarms) = (&api.node.cluster, &api.node.alarms);
-        let unreachable = cluster.unreachable_nodes();
+        let unreachable = cluster.monitor().unreachable_nodes();
         let nodes = cluster.topology().read(|topology| {
             let nodes = topology.members().nodes();
             let nodes = nodes.map(|node| {

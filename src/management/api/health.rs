@@ -102,13 +102,14 @@ pub async fn ready(context: &Context) -> HandlerResult {
         return failed("no active listeners for AMQP/AMQPS", json!({}));
     }
     let (cluster, leaderless) = (&context.node().cluster, local_leaderless_sets(&context.api));
-    if !leaderless.is_empty() && !cluster.is_stalled() {
+    if !leaderless.is_empty() && !cluster.monitor().is_stalled() {
         return failed(NO_QUORUM, json!({"sets": leaderless}));
     }
     let behind = cluster
+        .monitor()
         .problem_since_start()
         .filter(|_| context.request.is_set("caught_up"));
-    if let Some(problem) = cluster.service_problem().or(behind) {
+    if let Some(problem) = cluster.monitor().service_problem().or(behind) {
         return failed(&problem.to_string(), json!({}));
     }
     below_limit(context).await
@@ -140,6 +141,7 @@ pub fn unavailable_reason(context: &Context) -> Option<String> {
     let problem = context
         .node()
         .cluster
+        .monitor()
         .service_problem()
         .map(|problem| problem.to_string());
     problem
@@ -285,6 +287,7 @@ pub async fn below_limit(context: &Context) -> HandlerResult {
 pub fn running_sets(api: &Api) -> Vec<u32> {
     api.node
         .cluster
+        .monitor()
         .current_replicas()
         .map(|set| set.0)
         .collect()

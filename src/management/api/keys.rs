@@ -113,7 +113,7 @@ async fn store_key(
     secret: &str,
     (user, vhost, note): (String, String, String),
 ) -> Result<(), ApiError> {
-    let sealed = context.node().cluster.seal_secret(id, secret);
+    let sealed = context.node().cluster.secrets().seal_secret(id, secret);
     let command = KeyCommand::Put {
         id: id.to_owned(),
         user,

@@ -183,7 +183,7 @@ async fn read_part(
     let response = match is_local {
         true => read_local_part(&context.api, set, record.id, query).await,
         false => {
-            let unreachable = cluster.unreachable_nodes();
+            let unreachable = cluster.monitor().unreachable_nodes();
             let members = cluster.topology().read(|topology| {
                 let set = topology.members().set(set);
                 set.map_or_else(Vec::new, |set| set.members.clone())
@@ -227,7 +227,7 @@ pub async fn read_local_part(
         .topology()
         .read(|topology| topology.queue_by_id(queue).cloned());
     let in_order = record.is_some_and(|record| {
-        let config = cluster.config_of(&record);
+        let config = cluster.policies().config_of(&record);
         config.max_priority.is_none()
             && config.keys.is_none()
             && !(config.groups || config.fair || config.limits.group.is_set())

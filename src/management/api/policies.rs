@@ -10,7 +10,7 @@ use super::link_uris::{check_local_access, hide_passwords, unmask_uris, uris_of}
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult, json as values, limits, no_effect, put_response};
 use leveret_base::text::mask_uri;
-use leveret_control::Cluster;
+use leveret_control::PolicyService;
 use leveret_core::deadline::allow_wait;
 use leveret_federation::{POLICY_KEYS, UPSTREAM_SETS, UPSTREAMS, Upstream, set_members};
 use leveret_pubsub::topics::{SUBSCRIPTIONS, Subscription, TOPICS, Topic};
@@ -171,8 +171,8 @@ pub async fn write(context: &Context, vhost: &str, name: &str) -> HandlerResult 
 /// Waits until the current policies are in effect, and warns about the broker sets for which that is not known.
 pub async fn await_in_effect(context: &Context) {
     // The policy is stored, so the request must not time out.
-    allow_wait(2 * Cluster::POLICY_TIMEOUT);
-    let late = context.node().cluster.await_policies().await;
+    allow_wait(2 * PolicyService::POLICY_TIMEOUT);
+    let late = context.node().cluster.policies().await_policies().await;
     let warning = |set| {
         format!(
             "broker set {set} has not responded, so its queues may still follow the old policies"

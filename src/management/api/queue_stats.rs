@@ -257,7 +257,7 @@ fn pick_host(context: &Context, set: SetId) -> Option<NodeId> {
         return Some(node);
     }
     let cluster = &context.node().cluster;
-    let (own, unreachable) = (cluster.node(), cluster.unreachable_nodes());
+    let (own, unreachable) = (cluster.node(), cluster.monitor().unreachable_nodes());
     cluster.topology().read(|topology| {
         let record = topology
             .members()

@@ -328,7 +328,7 @@ impl Placements {
             let placement = (leader.map(|id| name_of(&names, id)), members.collect());
             (record.id, placement)
         });
-        let unreachable = cluster.unreachable_nodes().into_keys();
+        let unreachable = cluster.monitor().unreachable_nodes().into_keys();
         Self {
             unreachable: unreachable.map(|id| name_of(&names, id)).collect(),
             sets: sets.collect(),
@@ -491,7 +491,7 @@ fn add_details(context: &Context, row: &mut Value, record: &QueueRecord, summary
         });
     }
     let utilisation = summary.capacity.fraction();
-    let config = context.node().cluster.config_of(record);
+    let config = context.node().cluster.policies().config_of(record);
     let active = match config.single_active {
         true => u32::from(stats.active.is_some()),
         false => stats.consumers,

@@ -38,7 +38,7 @@ fn rows(context: &Context, record: &QueueRecord) -> Vec<Value> {
     let group = group.as_ref();
     let metrics = group.map(|group| group.metrics()).unwrap_or_default();
     let matched = group.map(|group| group.replication()).unwrap_or_default();
-    let unreachable = cluster.unreachable_nodes();
+    let unreachable = cluster.monitor().unreachable_nodes();
     let members = set.members.iter().map(|id| {
         let is_local = *id == cluster.node();
         let state = match metrics.leader == Some(*id) {

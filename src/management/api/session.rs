@@ -20,6 +20,7 @@ pub fn begin(api: &Api, user: &str, password: &str) -> Option<String> {
     let sealed = api
         .node
         .cluster
+        .secrets()
         .peer_security()
         .sessions
         .seal(PREFIX, &content)?;
@@ -32,6 +33,7 @@ pub fn credentials(api: &Api, token: &str) -> Option<Credentials> {
     let content = api
         .node
         .cluster
+        .secrets()
         .peer_security()
         .sessions
         .open(PREFIX, &sealed)?

@@ -24,7 +24,7 @@ struct PlannedSet {
 
 /// This node's replicas.
 pub fn local_replicas(api: &Api) -> Value {
-    let replicas = api.node.cluster.replicas();
+    let replicas = api.node.cluster.reports().replicas();
     let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
     let rows = replicas.map(|one| {
         let progress = one.progress.iter().map(|member| ReplicationProgress {

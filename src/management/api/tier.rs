@@ -31,7 +31,7 @@ pub async fn handle_local(api: &Api, request: &TierRequest) -> Value {
     };
     let result = match request {
         TierRequest::Status | TierRequest::Check => Ok(named(cluster.tier().status())),
-        TierRequest::Claim => cluster.claim_objects().await.map(named),
+        TierRequest::Claim => cluster.tiering().claim_objects().await.map(named),
         TierRequest::Discard(key) => cluster
             .tier()
             .discard(key)

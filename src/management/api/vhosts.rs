@@ -243,7 +243,7 @@ pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Valu
 
 fn node_states(context: &Context) -> Map<String, Value> {
     let nodes = super::queues::node_names(&context.api);
-    let unreachable = context.api.node.cluster.unreachable_nodes();
+    let unreachable = context.api.node.cluster.monitor().unreachable_nodes();
     let state = |id| {
         if unreachable.contains_key(&id) {
             "nodedown"

@@ -25,7 +25,7 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
         text.sample(&labels, count);
     }
     let cluster = &state.node.cluster;
-    let unreachable = cluster.unreachable_nodes();
+    let unreachable = cluster.monitor().unreachable_nodes();
     text.single(
         "unreachable_cluster_peers_count",
         FamilyKind::Gauge,
@@ -43,10 +43,10 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     }
     let help = "1 while this node's disk has stalled, so that it takes part in no broker set";
     text.raw_family("leveret_node_disk_stalled", FamilyKind::Gauge, help);
-    text.sample("", u8::from(cluster.is_stalled()));
+    text.sample("", u8::from(cluster.monitor().is_stalled()));
     let help = "Seconds since this node's replica was last up to date";
     text.raw_family("leveret_set_lag_seconds", FamilyKind::Gauge, help);
-    for replica in cluster.replicas() {
+    for replica in cluster.reports().replicas() {
         text.sample(
             &labels(&[("set", &replica.set.to_string())]),
             replica.lag.as_secs(),

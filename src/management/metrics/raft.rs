@@ -250,7 +250,7 @@ fn syncs(text: &mut MetricsWriter, replicas: &[Replica]) {
 
 /// Writes each member's replication lag and time since last contact, for the broker sets that this node leads.
 fn members(text: &mut MetricsWriter, state: &MetricsState) {
-    let replicas: Vec<_> = state.node.cluster.replicas().collect();
+    let replicas: Vec<_> = state.node.cluster.reports().replicas().collect();
     let members = || {
         let all = replicas.iter();
         all.flat_map(|one| one.progress.iter().map(|member| (one.set, member)))

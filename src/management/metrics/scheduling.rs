@@ -7,7 +7,7 @@ use leveret_control::{SetCondition, SetState};
 /// Writes the scheduling metrics, which are the same on every endpoint that has them.
 pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     let cluster = &state.node.cluster;
-    let (sets, led) = (cluster.set_conditions(), cluster.led_sets());
+    let (sets, led) = (cluster.reports().set_conditions(), cluster.led_sets());
     let label = |one: &SetCondition| labels(&[("set", &one.set.to_string())]);
     let help = "Average utilisation of a broker set that this node leads; 1 is fully utilised";
     text.raw_family("leveret_set_utilisation_ratio", FamilyKind::Gauge, help);

@@ -132,7 +132,7 @@ impl Run<'_> {
                         && *other != at
                         && world.now() <= **time + SLOW_WRITE + Duration::from_millis(500)
                 });
-                if cluster.is_stalled()
+                if cluster.monitor().is_stalled()
                     && excused.insert(at)
                     && !Exemption::StalledDiskAfterEarlyWrites.applies_if(look_fast.count() >= 2)
                 {

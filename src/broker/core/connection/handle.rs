@@ -307,7 +307,8 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     pub fn abandonable_at(&self, is_waiting: bool) -> Option<Instant> {
         let node = self.broker();
         let lacks_lease = || is_waiting && node.lease_status() != LeaseStatus::Held;
-        let of_front_end = || lacks_lease().then(|| node.cluster.lease_overdue_at());
+        let of_front_end =
+            || lacks_lease().then(|| node.cluster.lease_service().lease_overdue_at());
         self.connection.gate.abandonable_at().or_else(of_front_end)
     }
 

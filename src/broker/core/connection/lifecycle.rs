@@ -187,7 +187,9 @@ impl Connection {
             }
         }
         // A node that was frozen or cut off may only now have read a request whose client left long ago.
-        let is_current = cluster.sets().all(|(set, _)| cluster.leases_valid(set));
+        let is_current = cluster
+            .sets()
+            .all(|(set, _)| cluster.check_ins().leases_valid(set));
         let limit = if is_current {
             FINISH_TIMEOUT
         } else {

@@ -375,7 +375,7 @@ impl Connection {
     fn better_lease(&self) -> ResumeWhen {
         let (node, lease) = (Arc::clone(&self.io.node), self.lease);
         // After a short interruption, the last packets of a client that has left still count.
-        let abandonable_at = node.cluster.lease_overdue_at();
+        let abandonable_at = node.cluster.lease_service().lease_overdue_at();
         ResumeWhen::Leased(
             Box::pin(async move { node.await_better_lease(lease).await }),
             abandonable_at,

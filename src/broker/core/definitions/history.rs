@@ -52,7 +52,7 @@ impl Caller {
             sets: vec![cluster.local()],
             ..DeclareQueue::durable(&self.vhost, &name, arguments)
         };
-        cluster.place_new(&mut declare).await;
+        cluster.placer().place_new(&mut declare).await;
         let declare = TopologyCommand::DeclareQueue(declare);
         while let TopologyReply::Queue { record, .. } =
             self.change_topology(declare.clone()).await?

@@ -20,13 +20,15 @@ impl Caller {
     ) -> Result<(), BrokerError> {
         let cluster = &self.node.cluster;
         while let Some(record) = self.node.record_of(queue) {
-            let config = Some(Box::new(cluster.config_of(&record)));
+            let config = Some(Box::new(cluster.policies().config_of(&record)));
             if sent == config {
                 break;
             }
             sent = config;
-            self.send_configurations(&record, |set| cluster.configuration_of(&record, set))
-                .await?;
+            self.send_configurations(&record, |set| {
+                cluster.policies().configuration_of(&record, set)
+            })
+            .await?;
         }
         Ok(())
     }

@@ -159,7 +159,7 @@ impl Caller {
         record: &QueueRecord,
     ) -> Result<bool, BrokerError> {
         let (queue, config) = (record.id, Box::new(self.node.queue_config(record)));
-        let creation = |set| self.node.cluster.creation_of(record, set);
+        let creation = |set| self.node.cluster.policies().creation_of(record, set);
         if self
             .send_configurations(record, creation)
             .await?
@@ -222,8 +222,8 @@ impl Caller {
         if let Some(record) = repeated {
             return Ok((record, false));
         }
-        declare.is_client_local = declare.durable && cluster.is_client_local(&declare);
-        cluster.place_new(&mut declare).await;
+        declare.is_client_local = declare.durable && cluster.placer().is_client_local(&declare);
+        cluster.placer().place_new(&mut declare).await;
         let existing = self.authorized(|topology| {
             let existing = topology
                 .access(&self.user)
@@ -476,7 +476,14 @@ impl Caller {
 impl Caller {
     /// Checks that the queue retains consumed messages, which a rewind requires.
     pub(crate) fn check_retains_messages(&self, record: &QueueRecord) -> Result<(), BrokerError> {
-        if self.node.cluster.config_of(record).retain.is_some() {
+        if self
+            .node
+            .cluster
+            .policies()
+            .config_of(record)
+            .retain
+            .is_some()
+        {
             return Ok(());
         }
         let text = format!(

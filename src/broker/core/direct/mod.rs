@@ -242,7 +242,7 @@ impl DirectClient {
             sets: vec![cluster.local()],
             ..declare
         };
-        cluster.place_new(&mut declare).await;
+        cluster.placer().place_new(&mut declare).await;
         let command = TopologyCommand::DeclareQueue(declare);
         while let TopologyReply::Queue { record, created } =
             self.0.change_topology(command.clone()).await?

@@ -78,7 +78,8 @@ impl DirectClient {
         let record = self.0.find_any_queue(queue, Permission::Read)?;
         check_not_stream(&record, "actions on individual messages")?;
         let node = &self.0.node;
-        if matches!(action, PickAction::DeadLetter) && !node.cluster.config_of(&record).dead_letters
+        if matches!(action, PickAction::DeadLetter)
+            && !node.cluster.policies().config_of(&record).dead_letters
         {
             let text = format!("{} has no dead-letter exchange", record.title());
             return Err(channel_error(ErrorCode::PreconditionFailed, text));

@@ -150,7 +150,10 @@ impl Broker {
     /// Returns an error if too many members of a set are unreachable. A read-only request uses it to fail without waiting.
     #[must_use]
     pub fn quorum_error(&self, set: SetId, subject: &str) -> Option<BrokerError> {
-        let (unreachable, topology) = (self.cluster.unreachable_nodes(), self.cluster.topology());
+        let (unreachable, topology) = (
+            self.cluster.monitor().unreachable_nodes(),
+            self.cluster.topology(),
+        );
         let members =
             topology.read(|topology| Some(topology.members().set(set)?.members.clone()))?;
         lacks_quorum(&members, &unreachable).then(|| {
@@ -164,7 +167,7 @@ impl Broker {
 
     /// Explains why replicated commands get no reply, as far as this node can tell.
     pub(crate) fn stall_cause(&self) -> String {
-        let unreachable = self.cluster.unreachable_nodes();
+        let unreachable = self.cluster.monitor().unreachable_nodes();
         let voters = self.cluster.topology_group().members().voters;
         let voters: Vec<NodeId> = voters.into_keys().collect();
         self.cluster.topology().read(|topology| {

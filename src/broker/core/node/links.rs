@@ -39,7 +39,7 @@ impl Broker {
     /// leader may call this. Returns false if a node does not respond.
     pub async fn flush_publishers(&self, record: &QueueRecord) -> bool {
         for set in record.sets() {
-            if !self.cluster.flush_publishers(set).await {
+            if !self.cluster.flusher().flush_publishers(set).await {
                 return false;
             }
         }

@@ -253,7 +253,7 @@ impl Broker {
     /// Returns the settings in effect for a queue, from its arguments, its policies and the configuration.
     #[must_use]
     pub fn queue_config(&self, queue: &QueueRecord) -> QueueConfig {
-        self.cluster.config_of(queue)
+        self.cluster.policies().config_of(queue)
     }
 
     /// Returns whether a queue retains its consumed messages for a rewind.
@@ -301,31 +301,31 @@ impl Broker {
     /// Encrypts a secret with the cluster's key, bound to `id`, so that it can be stored in the topology.
     #[must_use]
     pub fn seal_secret(&self, id: &str, secret: &str) -> Option<Vec<u8>> {
-        self.cluster.seal_secret(id, secret)
+        self.cluster.secrets().seal_secret(id, secret)
     }
 
     /// Decrypts the output of [`Self::seal_secret`] for `id`. Returns `None` if this node does not have the key.
     #[must_use]
     pub fn open_secret(&self, id: &str, sealed: &[u8]) -> Option<String> {
-        self.cluster.open_secret(id, sealed)
+        self.cluster.secrets().open_secret(id, sealed)
     }
 
     /// Looks up an access key and decrypts its secret.
     #[must_use]
     pub fn access_key(&self, id: &str) -> Option<DecryptedAccessKey> {
-        self.cluster.access_key(id)
+        self.cluster.secrets().access_key(id)
     }
 
     /// Returns a message authentication code that every node of the cluster can verify.
     #[must_use]
     pub fn seal(&self, bytes: &[u8]) -> [u8; 16] {
-        self.cluster.seal(bytes)
+        self.cluster.secrets().seal(bytes)
     }
 
     /// Returns whether a node of the cluster has computed this [`Self::seal`].
     #[must_use]
     pub fn is_valid_seal(&self, bytes: &[u8], seal: &[u8]) -> bool {
-        self.cluster.is_valid_seal(bytes, seal)
+        self.cluster.secrets().is_valid_seal(bytes, seal)
     }
 
     /// Returns the cluster name: the one set at runtime, otherwise the configured one, otherwise the first node's name.

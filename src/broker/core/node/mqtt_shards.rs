@@ -201,7 +201,7 @@ impl Broker {
         let record = self.record_of(shard).ok_or_else(unavailable)?;
         let reply = access
             .handle
-            .request(&self.cluster.creation_of(&record, record.set()))
+            .request(&self.cluster.policies().creation_of(&record, record.set()))
             .await;
         (reply == Ok(Reply::Done))
             .then_some(())

@@ -96,7 +96,7 @@ impl Broker {
                 .map(|record| record.members.clone())
                 .or_else(owner)
         })?;
-        let unreachable = self.cluster.unreachable_nodes();
+        let unreachable = self.cluster.monitor().unreachable_nodes();
         members.retain(|node| *node != self.cluster.node() && !unreachable.contains_key(node));
         self.ask_node(*members.get(attempt.checked_rem(members.len())?)?, request)
             .await

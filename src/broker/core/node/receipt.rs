@@ -96,7 +96,7 @@ impl Receipt {
             .topology()
             .read(|topology| Some(topology.queue_by_id(self.queue)?.keys.key_in(self.set)));
         self.key = key.unwrap_or(self.set);
-        self.encode(|bytes| cluster.seal(bytes))
+        self.encode(|bytes| cluster.secrets().seal(bytes))
     }
 
     fn encode(&self, sign: impl Fn(&[u8]) -> [u8; SIGNATURE_BYTES]) -> String {

@@ -55,7 +55,12 @@ impl Broker {
 
     /// Returns the address at which another node serves stream clients, if it does and responds at once.
     pub async fn stream_address_of(&self, node: NodeId, tls: bool) -> Option<(String, u16)> {
-        if self.cluster.unreachable_nodes().contains_key(&node) {
+        if self
+            .cluster
+            .monitor()
+            .unreachable_nodes()
+            .contains_key(&node)
+        {
             return None;
         }
         let request = crate::node::peers::CoreQuery::StreamAddress { tls }.encode();

@@ -110,12 +110,12 @@ impl Controller {
         self.cluster.sets().filter(|(set, handle)| {
             let leads = *set == self.cluster.local()
                 || handle.group().is_some_and(|group| group.is_leader());
-            leads && !self.cluster.set_level_lags(handle)
+            leads && !self.cluster.membership().set_level_lags(handle)
         })
     }
 
     fn report_failed_nodes(&self, reported: &mut ReportedFailures) {
-        let failed = self.cluster.health().failed();
+        let failed = self.cluster.monitor().health().failed();
         reported.retain(|(_, node, failure)| failed.get(node) == Some(failure));
         for (set, handle) in self.led_sets().take_while(|_| !failed.is_empty()) {
             let holders = handle.with(|replica| replica.machine().view().holders());
@@ -127,11 +127,11 @@ impl Controller {
                 {
                     match failure {
                         NodeFailure::Dead => {
-                            let name = self.cluster.name_of(node);
+                            let name = self.cluster.reports().name_of(node);
                             tracing::info!(%set, %node, name, "requeueing the messages that a dead node held")
                         }
                         NodeFailure::Silent => {
-                            let name = self.cluster.name_of(node);
+                            let name = self.cluster.reports().name_of(node);
                             tracing::info!(%set, %node, name, "cancelling the exclusive consumers of a silent node")
                         }
                     }
@@ -163,19 +163,20 @@ impl Controller {
                     if since.elapsed() < lease_timeout {
                         continue;
                     }
-                    let name = self.cluster.name_of(node);
+                    let name = self.cluster.reports().name_of(node);
                     tracing::info!(%set, %node, name, "forgetting a removed node, and requeueing any messages that it held");
                 } else if restarted {
-                    let name = self.cluster.name_of(node);
+                    let name = self.cluster.reports().name_of(node);
                     tracing::info!(%set, %node, name, "requeueing the messages that a node held before its restart");
                 } else if set.is_local()
                     && self
                         .cluster
+                        .monitor()
                         .unreachable_nodes()
                         .get(&node)
                         .is_some_and(|age| *age >= lease_timeout)
                 {
-                    let name = self.cluster.name_of(node);
+                    let name = self.cluster.reports().name_of(node);
                     tracing::info!(%node, name, "requeueing the messages of non-durable queues that an unreachable node held");
                 } else {
                     continue;

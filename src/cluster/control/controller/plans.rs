@@ -75,7 +75,7 @@ impl Controller {
                 ..ClusterState::default()
             }
         });
-        state.health = self.cluster.node_health();
+        state.health = self.cluster.monitor().node_health();
         state.load = self.cluster.load().planner_input();
         if self.cluster.options().balance.mode != BalanceMode::On {
             // Traffic does not hold a leader in its zone either.
@@ -124,7 +124,7 @@ impl Controller {
         {
             return;
         }
-        let groups = self.cluster.group_statuses().await;
+        let groups = self.cluster.reports().group_statuses().await;
         damping.observe_moves(&self.cluster.records().1, &groups, Instant::now());
         let state = self.cluster_state(damping);
         for change in planner::plan(&state, &groups) {
@@ -156,19 +156,20 @@ impl Controller {
             MembersCommand::RemoveNode { node } => {
                 return format!(
                     "{} holds no replicas and is removed",
-                    self.cluster.name_of(*node)
+                    self.cluster.reports().name_of(*node)
                 );
             }
             _ => return "the cluster's records change".to_owned(),
         };
-        let leader = self.cluster.name_of(new.leader);
+        let leader = self.cluster.reports().name_of(new.leader);
         let Some(old) = sets.iter().find(|set| set.id == new.id) else {
-            let members = self.cluster.names_of(&new.members);
+            let members = self.cluster.reports().names_of(&new.members);
             return format!("is created on {members} with leader {leader}");
         };
         let only_in = |one: &SetRecord, other: &SetRecord| {
             let nodes = one.members.iter();
             self.cluster
+                .reports()
                 .names_of(nodes.filter(|node| !other.members.contains(node)))
         };
         let replicas = match (only_in(old, new).as_str(), only_in(new, old).as_str()) {
@@ -178,7 +179,7 @@ impl Controller {
             (from, to) => Some(format!("moves a replica from {from} to {to}")),
         };
         let leadership = (old.leader != new.leader).then(|| {
-            let from = self.cluster.name_of(old.leader);
+            let from = self.cluster.reports().name_of(old.leader);
             format!("transfers its leadership from {from} to {leader}")
         });
         let rank = (old.rank != new.rank).then(|| format!("gets rank {}", new.rank));

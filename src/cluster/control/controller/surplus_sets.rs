@@ -125,7 +125,7 @@ pub async fn run(controller: Arc<Controller>) {
         let delay = cluster.options().timeouts.replicas;
         for request in plan(&sets, keep, &mut waiting, Instant::now(), delay) {
             if request.step == RetirementStep::Remove
-                && !(cluster.has_left_bucket(request.set).await
+                && !(cluster.tiering().has_left_bucket(request.set).await
                     && has_forwarded_all(cluster, request.set).await)
             {
                 continue;

@@ -29,6 +29,7 @@ use crate::options::replica_dir;
 use crate::sets::Cluster;
 use crate::sets::lifecycle::{LeaveReason, PendingJoin};
 use crate::sets::records::MembershipStatus;
+use crate::sets::services::OwnMembership;
 use leveret_base::SetId;
 use leveret_log::{OsDisk, read_note, remove_note, write_note};
 use leveret_replication::peer::PeerLinks;
@@ -154,35 +155,37 @@ impl Rank {
     }
 }
 
-impl Cluster {
-    fn is_alone(&self) -> bool {
-        self.topology()
+impl OwnMembership<'_> {
+    fn is_alone(self) -> bool {
+        self.cluster
+            .topology()
             .read(|topology| topology.members().nodes().count() == 1)
     }
 
     /// Records the present definitions as those of the configuration. Call it only for an unused data directory, before clients connect.
-    pub fn mark_unused(&self) {
-        if self.is_alone() && self.options().membership.formation.nodes.len() == 1 {
-            *self.lifecycle().configured_definitions.lock() =
-                self.topology().read(Topology::definitions_digest);
+    pub fn mark_unused(self) {
+        if self.is_alone() && self.cluster.options().membership.formation.nodes.len() == 1 {
+            *self.cluster.lifecycle().configured_definitions.lock() =
+                self.cluster.topology().read(Topology::definitions_digest);
         }
     }
 
-    fn is_unused(&self) -> bool {
-        let configured = *self.lifecycle().configured_definitions.lock();
+    fn is_unused(self) -> bool {
+        let configured = *self.cluster.lifecycle().configured_definitions.lock();
         configured.is_some()
             && self.is_alone()
-            && self.topology().read(Topology::definitions_digest) == configured
+            && self.cluster.topology().read(Topology::definitions_digest) == configured
             && self.membership_status().messages == 0
     }
 
-    pub(crate) fn usage(&self) -> NodeUsage {
+    pub(crate) fn usage(self) -> NodeUsage {
         match self
+            .cluster
             .topology()
             .read(|topology| topology.queues().count() as u64)
         {
             _ if self.is_unused() => NodeUsage::Unused,
-            _ if self.lifecycle().apart_from().is_some() => NodeUsage::Apart,
+            _ if self.cluster.lifecycle().apart_from().is_some() => NodeUsage::Apart,
             0 => NodeUsage::Definitions,
             queues if self.count_messages(|_| true) == 0 => NodeUsage::Queues(queues),
             queues => NodeUsage::Messages(queues),
@@ -190,10 +193,13 @@ impl Cluster {
     }
 
     /// Prepares the data directory for the next start: for a join, or as unused. Call it when no client can change anything any more.
-    pub fn conclude_membership(&self) -> MembershipStatus {
-        let (options, status, is_unused) =
-            (self.options(), self.membership_status(), self.is_unused());
-        let join = self.lifecycle().pending_join.lock().take();
+    pub fn conclude_membership(self) -> MembershipStatus {
+        let (options, status, is_unused) = (
+            self.cluster.options(),
+            self.membership_status(),
+            self.is_unused(),
+        );
+        let join = self.cluster.lifecycle().pending_join.lock().take();
         let written = match join {
             Some(join) if is_unused || join.is_requested => {
                 let saved = JoinRequest::save(&status, &options.data_dir, join.member);
@@ -257,7 +263,7 @@ impl ClusterSearch {
     pub async fn run(self) {
         let mut logged = None;
         loop {
-            let interval = if self.cluster.is_alone() {
+            let interval = if self.cluster.membership().is_alone() {
                 CHECK_INTERVAL
             } else {
                 MEMBER_CHECK_INTERVAL
@@ -329,7 +335,7 @@ impl ClusterSearch {
             ),
             _ => Rank(
                 1,
-                self.cluster.usage(),
+                self.cluster.membership().usage(),
                 Reverse(self.cluster.options().name.clone()),
             ),
         };
@@ -389,7 +395,7 @@ impl ClusterSearch {
             self.note_apart(found.as_ref());
         }
         match found {
-            Some(member) if self.cluster.is_unused() => {
+            Some(member) if self.cluster.membership().is_unused() => {
                 tracing::info!(
                     member,
                     "this node holds no client's data, and restarts to join its cluster"

@@ -17,10 +17,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::membership::MemberRegistry;
-use crate::sets::Cluster;
 use crate::sets::lifecycle::{LeaveReason, PendingJoin};
 use crate::sets::node_report::NodeReport;
 use crate::sets::records::MembershipStatus;
+use crate::sets::services::OwnMembership;
 use leveret_base::SetId;
 use leveret_log::directory;
 use leveret_replication::peer::PeerLinks;
@@ -301,20 +301,20 @@ pub async fn leave(
     }
 }
 
-impl Cluster {
+impl OwnMembership<'_> {
     /// Makes the running node restart and join the cluster of `member`.
     ///
     /// # Errors
     /// Returns the reason that the node may not leave, or cannot join.
-    pub async fn restart_to_join(&self, member: String) -> Result<(), MembershipError> {
-        let links = self.options().links.without_identity();
+    pub async fn restart_to_join(self, member: String) -> Result<(), MembershipError> {
+        let links = self.cluster.options().links.without_identity();
         check_join(&links, &self.membership_status(), &member).await?;
         tracing::info!(member, "this node is restarting to join another cluster");
-        *self.lifecycle().pending_join.lock() = Some(PendingJoin {
+        *self.cluster.lifecycle().pending_join.lock() = Some(PendingJoin {
             member,
             is_requested: true,
         });
-        self.lifecycle().leave(LeaveReason::JoiningOther);
+        self.cluster.lifecycle().leave(LeaveReason::JoiningOther);
         Ok(())
     }
 }
@@ -323,7 +323,12 @@ impl MemberRegistry {
     /// Handles [`PeerRequest::JoinOther`].
     pub(crate) async fn join_other(&self, member: String) -> PeerResponse {
         let name = &self.cluster.options().name;
-        match self.cluster.restart_to_join(member.clone()).await {
+        match self
+            .cluster
+            .membership()
+            .restart_to_join(member.clone())
+            .await
+        {
             Ok(()) => PeerResponse::Text(format!(
                 "{name} is restarting to join the cluster of {member}"
             )),

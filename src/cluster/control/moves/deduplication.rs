@@ -86,6 +86,7 @@ impl Mover {
     ) -> Result<(), MoveError> {
         if self
             .cluster
+            .policies()
             .config_of(&queue.record)
             .deduplication
             .is_none()

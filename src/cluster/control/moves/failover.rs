@@ -128,8 +128,8 @@ impl Mover {
             return;
         };
         let (groups, unreachable) = (
-            self.cluster.group_statuses().await,
-            self.cluster.health().unreachable(),
+            self.cluster.reports().group_statuses().await,
+            self.cluster.monitor().health().unreachable(),
         );
         for record in due {
             let (set, unavailable) = (record.id, !marked.contains(&record.id));
@@ -146,7 +146,7 @@ impl Mover {
                     .filter(|node| unreachable.contains(node))
                     .collect();
                 let seconds = limit.unwrap_or_default().as_secs();
-                let cause = match self.cluster.names_of(missing.iter().copied()) {
+                let cause = match self.cluster.reports().names_of(missing.iter().copied()) {
                     names if names.is_empty() => {
                         "although all its members are reachable".to_owned()
                     }
@@ -256,7 +256,10 @@ impl Mover {
 
     /// Returns the sets that can take new partitions, the best first.
     fn healthy_sets(&self) -> Vec<SetId> {
-        let (ranked, now) = (self.cluster.place(usize::MAX, None), Instant::now());
+        let (ranked, now) = (
+            self.cluster.placer().place(usize::MAX, None),
+            Instant::now(),
+        );
         let led = self.cluster.load().with_history(|history| {
             let led = ranked
                 .iter()
@@ -316,7 +319,10 @@ impl Mover {
             .cluster
             .topology()
             .read(|topology| topology.home_zone_of(record));
-        let free = self.cluster.only_at_home(free, home_zone.as_deref());
+        let free = self
+            .cluster
+            .placer()
+            .only_at_home(free, home_zone.as_deref());
         if let Some(target) = free.get(turn % free.len().max(1)).copied() {
             self.create_part(record, target).await?;
             if mode == FailoverMode::Ordered {

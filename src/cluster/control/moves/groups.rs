@@ -48,9 +48,12 @@ impl Mover {
 
     /// Fails if a node may still assign groups to the old partitions. One that stays active could not refuse its publishes.
     pub(super) fn check_no_node_is_silent(&self) -> Result<(), MoveError> {
-        let (nodes, stopped) = (self.cluster.records().0, self.cluster.health().stopped());
+        let (nodes, stopped) = (
+            self.cluster.records().0,
+            self.cluster.monitor().health().stopped(),
+        );
         let silent = nodes.into_iter().find(|node| {
-            self.cluster.health().is_presumed_lost(node.id) && !stopped.contains(&node.id)
+            self.cluster.monitor().health().is_presumed_lost(node.id) && !stopped.contains(&node.id)
         });
         silent.map_or(Ok(()), |node| Err(MoveError::NodeBusy(node.name)))
     }

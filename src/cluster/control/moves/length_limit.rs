@@ -24,7 +24,7 @@ impl Mover {
     }
 
     fn shares_length_limit(&self, record: &QueueRecord) -> bool {
-        self.cluster.config_of(record).has_length_limit()
+        self.cluster.policies().config_of(record).has_length_limit()
     }
 
     /// Shares the limit again if the sizes are no longer `shared`. An idle queue therefore causes no log writes.
@@ -70,7 +70,7 @@ impl Mover {
         if !self.shares_length_limit(record) {
             return Ok(());
         }
-        let drops_head = self.cluster.config_of(record).overflow == Overflow::DropHead;
+        let drops_head = self.cluster.policies().config_of(record).overflow == Overflow::DropHead;
         let has_limit_per_partition = record.has_groups() && record.max_parts() > 1;
         for set in sets {
             let Some(part) = self.survey_part(queue, set).await? else {

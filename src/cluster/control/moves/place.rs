@@ -316,7 +316,7 @@ impl Mover {
             stored == StoredMessages::PreferLeaving,
         );
         // A short queue would overflow while its new partition is held.
-        let may_be_short = self.cluster.config_of(record).has_length_limit();
+        let may_be_short = self.cluster.policies().config_of(record).has_length_limit();
         if prefers_leaving && can_stay && !may_be_short && !record.has_groups() {
             return Ok(None);
         }
@@ -350,7 +350,7 @@ impl Mover {
         sets: &[SetId],
         stored: StoredMessages,
     ) -> Result<(), MoveError> {
-        let config = self.cluster.config_of(record);
+        let config = self.cluster.policies().config_of(record);
         let rules = self
             .cluster
             .topology()
@@ -389,7 +389,7 @@ impl Mover {
 
     /// Prefers the sets that can take a new queue. Among those, it keeps the ones that the queue is in.
     fn choose_sets(&self, record: &QueueRecord, count: usize) -> Vec<SetId> {
-        let mut sets = self.cluster.sets_for(record);
+        let mut sets = self.cluster.placer().sets_for(record);
         sets.sort_by_key(|set| (!record.is_active_in(*set), !record.has_part_in(*set)));
         sets.truncate(count);
         sets
@@ -402,7 +402,7 @@ impl Mover {
     ) -> Result<(), MoveError> {
         loop {
             match self
-                .command_set(set, &self.cluster.creation_of(record, set))
+                .command_set(set, &self.cluster.policies().creation_of(record, set))
                 .await?
             {
                 // The set's leader knows a newer topology, or has yet to discard what a transfer has left.
@@ -442,7 +442,7 @@ impl Mover {
         targets: &[SetId],
     ) -> Result<(), MoveError> {
         // After a second switch, all groups can wait for a busy one. Only a move justifies that, and only if the wait drops no message.
-        let config = self.cluster.config_of(record);
+        let config = self.cluster.policies().config_of(record);
         let may_drop =
             config.has_length_limit() && config.overflow == leveret_queue::set::Overflow::DropHead;
         if record.has_groups() && (may_drop || targets.len() != record.active_sets().count()) {
@@ -472,7 +472,7 @@ impl Mover {
 
     /// Fails if leaving the messages of the active partitions behind would break one of the queue's guarantees.
     pub(super) async fn check_backlog(&self, record: &QueueRecord) -> Result<(), MoveError> {
-        let config = self.cluster.config_of(record);
+        let config = self.cluster.policies().config_of(record);
         let rules = self
             .cluster
             .topology()

@@ -213,7 +213,7 @@ impl Mover {
         if let Some((set, _)) = others().find(|(set, part)| !part.status.sealed && !is_active(set))
         {
             // After a failover, the nodes may still have publishes for the old partition. It refuses those of unreachable nodes.
-            self.cluster.flush_reachable(*set).await?;
+            self.cluster.flusher().flush_reachable(*set).await?;
             self.change_part(queue, *set, PartChange::Seal).await?;
             return Ok(false);
         }
@@ -224,7 +224,7 @@ impl Mover {
             if single_active || since.elapsed() < LEASES_WAIT {
                 return Ok(false);
             }
-            self.cluster.flush_all(*set).await?;
+            self.cluster.flusher().flush_all(*set).await?;
         }
         let delivering = parts.iter().max_by_key(|(_, part)| part.last_release);
         let active = delivering.and_then(|(_, part)| part.status.active);

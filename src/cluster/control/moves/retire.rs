@@ -101,8 +101,8 @@ impl Mover {
             }
             let waited_out = drain.since.elapsed() >= self.cluster.options().timeouts.leases;
             let behind = indexes.iter().flatten().find(|(node, index)| {
-                let has_no_clients =
-                    *index == 0 && (waited_out || self.cluster.health().is_presumed_lost(*node));
+                let has_no_clients = *index == 0
+                    && (waited_out || self.cluster.monitor().health().is_presumed_lost(*node));
                 *index < announced && !has_no_clients
             });
             if let Some((node, _)) = behind {
@@ -131,7 +131,8 @@ impl Mover {
         if !drains_in(record, set) || self.transfer_of(id).is_some() {
             return Ok(());
         }
-        let hands_over = set == record.home && self.cluster.config_of(record).deletes_itself();
+        let hands_over =
+            set == record.home && self.cluster.policies().config_of(record).deletes_itself();
         let next_home = record.sets().find(|other| hands_over && *other != set);
         if let Some(next) = next_home
             && !self.can_replace_home(&queue, next).await?
@@ -148,8 +149,8 @@ impl Mover {
         if let Some(next) = next_home {
             // A consumer may have subscribed since the check. Its node either learns of the retirement before it sends consume-ok, or has
             // already sent the subscription to the next home.
-            self.cluster.flush_all(set).await?;
-            self.cluster.flush_all(next).await?;
+            self.cluster.flusher().flush_all(set).await?;
+            self.cluster.flusher().flush_all(next).await?;
         }
         debug_assert!(drains_in(record, set), "set {set} still accepts publishes");
         let mut parts = record.parts.clone();
@@ -183,7 +184,7 @@ impl Mover {
 
     /// Returns whether a draining home has deleted the queue, and not merely retired its partition.
     async fn is_deleted_in_home(&self, record: &QueueRecord) -> Result<bool, MoveError> {
-        let report = self.cluster.creation_of(record, record.home);
+        let report = self.cluster.policies().creation_of(record, record.home);
         Ok(self.command_set(record.home, &report).await? == Reply::NoQueue)
     }
 
@@ -203,7 +204,7 @@ impl Mover {
     ) -> Result<bool, MoveError> {
         let record = &queue.record;
         // New consumers wait from the retirement until every node has responded, so it does not begin while one is silent.
-        self.cluster.flush_all(next).await?;
+        self.cluster.flusher().flush_all(next).await?;
         if record.has_failed_over && self.is_deleted_in_home(record).await? {
             self.command_part(queue, next, PartChange::Abandon).await?;
             return Ok(true);

@@ -122,7 +122,12 @@ impl Mover {
         record: &QueueRecord,
         targets: &[SetId],
     ) -> Result<(), MoveError> {
-        try_join_all(record.active_sets().map(|set| self.cluster.flush_all(set))).await?;
+        try_join_all(
+            record
+                .active_sets()
+                .map(|set| self.cluster.flusher().flush_all(set)),
+        )
+        .await?;
         if record.active_sets().any(|set| targets.contains(&set)) {
             self.check_no_node_is_silent()?;
         }

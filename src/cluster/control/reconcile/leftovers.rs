@@ -89,7 +89,7 @@ impl Reconciler {
         if leftovers.sets.is_empty() || recently {
             return;
         }
-        let groups = self.cluster.group_statuses().await;
+        let groups = self.cluster.reports().group_statuses().await;
         leftovers.checked = Some(Instant::now());
         let own = self.cluster.pipe().node;
         for (set, before) in leftovers.sets.clone() {

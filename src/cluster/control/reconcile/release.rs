@@ -136,7 +136,7 @@ impl Reconciler {
             needs_results: may_wait && applied.is_some(),
         });
         let (links, request) = (&self.cluster.options().links, &request.encode());
-        let unreachable = self.cluster.health().unreachable();
+        let unreachable = self.cluster.monitor().health().unreachable();
         let members = record
             .members
             .iter()

@@ -137,10 +137,17 @@ impl StatusReport {
             .cluster
             .topology()
             .read(|topology| topology.members().nodes().cloned().collect());
-        let reports = nodes.iter().map(|node| self.cluster.report_of(node.id));
+        let reports = nodes
+            .iter()
+            .map(|node| self.cluster.reports().report_of(node.id));
         let reports = futures_util::future::join_all(reports).await;
-        let mut stalled = self.cluster.health().stalled();
-        stalled.extend(self.cluster.is_stalled().then(|| self.cluster.node()));
+        let mut stalled = self.cluster.monitor().health().stalled();
+        stalled.extend(
+            self.cluster
+                .monitor()
+                .is_stalled()
+                .then(|| self.cluster.node()),
+        );
         let mut text = String::new();
         for (node, report) in nodes.iter().zip(&reports) {
             let availability = if report.is_some() && !stalled.contains(&node.id) {
@@ -162,10 +169,16 @@ impl StatusReport {
     }
 
     fn scheduling_lines(&self) -> String {
-        let (mode, waiting) = self.cluster.balance_status();
+        let (mode, waiting) = self.cluster.reports().balance_status();
         let (mode, waiting) = (mode.unwrap_or_default(), waiting.unwrap_or_default());
         let mut text = format!("balance\t{mode}\t{waiting}\n");
-        text.extend(self.cluster.set_conditions().iter().map(load_line));
+        text.extend(
+            self.cluster
+                .reports()
+                .set_conditions()
+                .iter()
+                .map(load_line),
+        );
         let summary = self.cluster.load().summary().unwrap_or_default();
         for (node, used) in summary.nodes.iter().filter(|(_, used)| used.is_measured()) {
             text += &format!(

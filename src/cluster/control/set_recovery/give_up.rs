@@ -80,6 +80,7 @@ async fn replace_partition(
             newest.state = PartState::Active;
         } else {
             let set = cluster
+                .placer()
                 .sets_for(record)
                 .into_iter()
                 .find(|set| *set != lost)
@@ -98,7 +99,7 @@ async fn replace_partition(
     ) && let Some(handle) = cluster.set(set)
     {
         // If this command is lost, the set's leader creates the queue.
-        handle.push(&cluster.creation_of(&record, set));
+        handle.push(&cluster.policies().creation_of(&record, set));
         handle.kick();
     }
     Ok(())

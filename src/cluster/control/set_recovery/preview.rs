@@ -17,7 +17,7 @@ pub(super) async fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
         true => String::new(),
         false => format!(
             " If the nodes {} still have their disks, start them instead.",
-            cluster.names_of(&startable)
+            cluster.reports().names_of(&startable)
         ),
     };
     let (contents, restart) = match set {
@@ -30,7 +30,7 @@ pub(super) async fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
     let result = match plan.survivor {
         Some((node, index)) => format!(
             "It would continue from entry {index} on {}{restart}. {contents} that had not reached that node would be lost.",
-            cluster.name_of(node),
+            cluster.reports().name_of(node),
         ),
         None => "No replica is left. All its messages would be lost, and its queues would continue in other sets.".to_owned(),
     };
@@ -43,8 +43,8 @@ pub(super) async fn describe(cluster: &Cluster, plan: &RecoveryPlan) -> String {
          These nodes respond: {}. If any other member is running, run the command there.\n{result}\n{moves}\
          The nodes {} would be removed from the cluster, and could return only with an empty data directory.\n{other_sets}{}\
          Nothing was changed. To go ahead, add these options: --confirm --lost {}{give_up}",
-        cluster.names_of(&plan.responding),
-        cluster.names_of(&plan.lost),
+        cluster.reports().names_of(&plan.responding),
+        cluster.reports().names_of(&plan.lost),
         list_queues(cluster, "Its queues", &[set]),
         ids.join(","),
     )
@@ -55,7 +55,7 @@ pub(super) async fn sets_without_quorum(cluster: &Cluster, lost: &BTreeSet<NodeI
     let (_, sets) = cluster.records();
     // A record can be ahead of its group, or still name the lost nodes after a recovery. A leader proves nothing by itself, because it may
     // not have noticed their loss yet.
-    let groups = cluster.group_statuses().await;
+    let groups = cluster.reports().group_statuses().await;
     let without_quorum = sets.iter().filter(|set| {
         let reported = groups.get(&set.id).filter(|group| !group.voters.is_empty());
         let voters = reported.map_or_else(

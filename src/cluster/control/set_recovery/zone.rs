@@ -49,14 +49,17 @@ impl SetRecovery {
 
     /// Describes the groups that have no leader, apart from the `known` ones.
     async fn other_outages(&self, lost: &BTreeSet<NodeId>, known: &[SetId]) -> Option<String> {
-        let (cluster, groups) = (&self.cluster, self.cluster.group_statuses().await);
+        let (cluster, groups) = (&self.cluster, self.cluster.reports().group_statuses().await);
         let mut sets = Vec::from_iter(
             std::iter::once(SetId::TOPOLOGY).chain(cluster.records().1.iter().map(|set| set.id)),
         );
         sets.retain(|set| {
             !known.contains(set) && groups.get(set).is_none_or(|group| !group.has_leader)
         });
-        let unreachable = match cluster.names_of(cluster.health().unreachable().difference(lost)) {
+        let unreachable = match cluster
+            .reports()
+            .names_of(cluster.monitor().health().unreachable().difference(lost))
+        {
             names if names.is_empty() => names,
             names => format!(" Start these nodes of other zones: {names}"),
         };
@@ -96,6 +99,7 @@ impl SetRecovery {
             false => Err(format!(
                 "zone {zone} is not lost, because these of its nodes respond: {}",
                 self.cluster
+                    .reports()
                     .names_of(surveys.iter().map(|survey| &survey.node))
             )),
         }
@@ -105,7 +109,7 @@ impl SetRecovery {
     async fn await_unreachable(&self, lost: &BTreeSet<NodeId>) {
         let noticed = async {
             while !(lost - &self.cluster.excluded_nodes())
-                .is_subset(&self.cluster.health().unreachable())
+                .is_subset(&self.cluster.monitor().health().unreachable())
             {
                 sleep(CHECK_INTERVAL).await;
             }
@@ -159,7 +163,7 @@ impl SetRecovery {
              The nodes {} would be removed from the cluster, and could return only with an empty data directory.\n{}\
              Nothing was changed. To go ahead, add the option --confirm",
             format_sets(&sets),
-            cluster.names_of(lost),
+            cluster.reports().names_of(lost),
             list_queues(cluster, "The queues of these sets", &sets),
         ))
     }
@@ -174,7 +178,7 @@ impl SetRecovery {
         let results = join_all(sets.iter().map(|set| async move {
             let mut plan = self.plan(*set).await?;
             if !plan.lost.is_subset(lost) {
-                let others = self.cluster.names_of(plan.lost.difference(lost));
+                let others = self.cluster.reports().names_of(plan.lost.difference(lost));
                 return Err(format!("these members of {} do not respond, but are not in zone {zone}: {others}", set.title()));
             }
             if !plan.responding.is_disjoint(lost) {

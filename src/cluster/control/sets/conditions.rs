@@ -3,8 +3,8 @@
 use crate::rules::QueueRules;
 use crate::rules::has_room_at_home;
 use crate::rules::{DISK_ALARM, DISK_FULL};
-use crate::sets::Cluster;
 use crate::sets::placement::has_quorum;
+use crate::sets::services::ClusterReports;
 use leveret_base::SetId;
 use leveret_replication::load_report::SetLoad;
 use leveret_topology::{FailoverMode, QueueRecord, Topology};
@@ -74,13 +74,13 @@ pub struct QueueScheduling {
     pub failover_limit: Option<String>,
 }
 
-impl Cluster {
+impl ClusterReports<'_> {
     /// Returns the condition of every broker set, ordered by ID.
     #[must_use]
-    pub fn set_conditions(&self) -> Vec<SetCondition> {
-        let load = self.load().summary().unwrap_or_default();
-        let unreachable = self.health().unreachable();
-        self.topology.read(|topology| {
+    pub fn set_conditions(self) -> Vec<SetCondition> {
+        let load = self.cluster.load().summary().unwrap_or_default();
+        let unreachable = self.cluster.monitor().health().unreachable();
+        self.cluster.topology.read(|topology| {
             let conditions = topology.members().sets().map(|set| {
                 let disk_used = load.disk_used(&set.members);
                 let state = match disk_used {
@@ -110,8 +110,8 @@ impl Cluster {
 
     /// Returns how the controller may spread the queue and fail it over.
     #[must_use]
-    pub fn queue_scheduling(&self, topology: &Topology, record: &QueueRecord) -> QueueScheduling {
-        let config = record.config(&self.options.queue_defaults, topology.level());
+    pub fn queue_scheduling(self, topology: &Topology, record: &QueueRecord) -> QueueScheduling {
+        let config = record.config(&self.cluster.options.queue_defaults, topology.level());
         let rules = QueueRules::of(record, &config, topology);
         QueueScheduling {
             spread_limit: rules.spread_limit(),
@@ -121,11 +121,11 @@ impl Cluster {
     }
 }
 
-impl Cluster {
+impl ClusterReports<'_> {
     /// Returns the controller's balance mode if it is known, and the reason why the controller makes no load decisions if there is one.
     #[must_use]
-    pub fn balance_status(&self) -> (Option<String>, Option<String>) {
-        let Some(load) = self.load().summary() else {
+    pub fn balance_status(self) -> (Option<String>, Option<String>) {
+        let Some(load) = self.cluster.load().summary() else {
             let reason = "this node has no recent answer from the controller";
             return (None, Some(reason.to_owned()));
         };

@@ -32,7 +32,7 @@ impl Cluster {
         let voters = self.topology_group.members().voters;
         let has_same_voters =
             voters.len() == members.len() && members.iter().all(|node| voters.contains_key(node));
-        !has_same_voters && has_quorum(&members, &self.health().stopped())
+        !has_same_voters && has_quorum(&members, &self.monitor().health().stopped())
     }
 
     /// Waits for a set's reply to a step of a deletion, for as long as the set may serve apart from the topology.

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::health::{Absences, ClusterHealth, STALL_MIN, is_disk_stalled, is_disk_still_slow};
 use crate::planner::NodeHealth;
 use crate::sets::Cluster;
+use crate::sets::services::HealthMonitor;
 use leveret_base::{NodeId, SetId};
 use leveret_raft::Group;
 use leveret_replication::peer::NodeCondition;
@@ -43,16 +44,18 @@ pub enum ServiceProblem {
     Rebuilding,
 }
 
-impl Cluster {
+impl HealthMonitor<'_> {
     /// Returns this node's present view of the other members.
     #[must_use]
-    pub fn health(&self) -> ClusterHealth {
-        let (mut nodes, now) = (self.neighbours.views(), Instant::now());
+    pub fn health(self) -> ClusterHealth {
+        let (mut nodes, now) = (self.cluster.neighbours.views(), Instant::now());
         let (ages, led_for) = (
-            self.topology_group.last_contact().members,
-            self.load.with_history(|history| history.since.elapsed()),
+            self.cluster.topology_group.last_contact().members,
+            self.cluster
+                .load
+                .with_history(|history| history.since.elapsed()),
         );
-        let (excluded, absences) = (self.excluded_nodes(), self.absences.lock());
+        let (excluded, absences) = (self.cluster.excluded_nodes(), self.absences.lock());
         for (node, view) in &mut nodes {
             view.is_excluded = excluded.contains(node);
             view.heartbeat_age = ages.get(node).copied().flatten();
@@ -64,32 +67,32 @@ impl Cluster {
 
         ClusterHealth {
             nodes,
-            timeouts: self.options.timeouts,
+            timeouts: self.cluster.options.timeouts,
             led_for,
             since_outage,
         }
     }
 
     fn last_heard(
-        &self,
+        self,
         node: NodeId,
         heartbeat_age: Option<Duration>,
         now: Instant,
     ) -> Option<Instant> {
         heartbeat_age
             .and_then(|age| now.checked_sub(age))
-            .max(self.presence.last_check_in(node))
+            .max(self.cluster.presence.last_check_in(node))
     }
 
     /// Updates the [`Absences`]. Returns whether this node leads the topology, and its earlier observations are still valid.
-    pub(crate) fn observe_absences(&self) -> bool {
-        if !self.topology_group.is_leader() {
+    pub(crate) fn observe_absences(self) -> bool {
+        if !self.cluster.topology_group.is_leader() {
             *self.absences.lock() = Absences::default();
             return false;
         }
         let (nodes, contact, now) = (
-            self.records().0,
-            self.topology_group.last_contact(),
+            self.cluster.records().0,
+            self.cluster.topology_group.last_contact(),
             Instant::now(),
         );
         let is_outage = self.node_health().is_outage(&nodes);
@@ -112,7 +115,7 @@ impl Cluster {
     }
 
     /// Returns the part of the view that the planner needs. Only the topology's leader knows it.
-    pub(crate) fn node_health(&self) -> NodeHealth {
+    pub(crate) fn node_health(self) -> NodeHealth {
         let health = self.health();
         NodeHealth {
             unreachable: health.without_heartbeat(),
@@ -122,29 +125,30 @@ impl Cluster {
 
     /// Returns whether this node's disk has stalled while those of a quorum work. The node then takes part in no set.
     #[must_use]
-    pub fn is_stalled(&self) -> bool {
-        self.options.links.is_stalled()
+    pub fn is_stalled(self) -> bool {
+        self.cluster.options.links.is_stalled()
     }
 
     /// Returns whether a replica here is too far behind its leader to serve clients.
-    pub(crate) fn lags(&self, group: &Group) -> bool {
+    pub(crate) fn lags(self, group: &Group) -> bool {
         group.lag() > self.lag_max
     }
 
     /// Returns whether a replica here has caught up so well that it will not lag again at once.
-    pub(crate) fn has_caught_up(&self, group: &Group) -> bool {
+    pub(crate) fn has_caught_up(self, group: &Group) -> bool {
         group.lag() < self.lag_max / 4
     }
 
     /// Returns what this node has still to catch up on, unless it has caught up once since the start. The next node of a rolling restart
     /// must wait for that. A later lag does not count, because an overload would then make every node unready.
     #[must_use]
-    pub fn problem_since_start(&self) -> Option<ServiceProblem> {
+    pub fn problem_since_start(self) -> Option<ServiceProblem> {
         if self.has_caught_up_once.load(Ordering::Relaxed) {
             return None;
         }
 
         let behind = self
+            .cluster
             .all_groups()
             .find(|(_, group)| !(group.has_caught_up_once() && self.has_caught_up(group)));
         let problem = self
@@ -152,16 +156,17 @@ impl Cluster {
             .then_some(ServiceProblem::Rebuilding);
         let problem = problem.or(behind.map(|(set, _)| ServiceProblem::LaggingReplica(set)));
         self.has_caught_up_once.store(
-            problem.is_none() && self.lifecycle.is_serving(),
+            problem.is_none() && self.cluster.lifecycle.is_serving(),
             Ordering::Relaxed,
         );
         problem
     }
 
     /// Returns whether a former member of this node's name remains, or a set has too few voters and this node could be one.
-    fn is_needed_as_voter(&self) -> bool {
-        let ((nodes, sets), own) = (self.records(), self.pipe.node);
+    fn is_needed_as_voter(self) -> bool {
+        let ((nodes, sets), own) = (self.cluster.records(), self.cluster.pipe.node);
         let layout = self
+            .cluster
             .topology
             .read(|topology| topology.members().layout().clone());
         let mut storage = layout.storage_nodes(&nodes);
@@ -180,7 +185,8 @@ impl Cluster {
         });
         let mut voters = BTreeMap::from_iter(recorded);
         voters.extend(
-            self.all_groups()
+            self.cluster
+                .all_groups()
                 .map(|(set, group)| (set, group.members().voters.into_keys().collect())),
         );
         let lacks_voter = |(set, voters): (&SetId, &Vec<NodeId>)| {
@@ -188,42 +194,45 @@ impl Cluster {
         };
         nodes
             .iter()
-            .any(|node| node.name == self.options.name && node.id < own)
+            .any(|node| node.name == self.cluster.options.name && node.id < own)
             || (may_vote && voters.iter().any(lacks_voter))
     }
 
     /// Returns the broker sets whose replica here serves this node's clients and does not lag.
-    pub fn current_replicas(&self) -> impl Iterator<Item = SetId> {
-        let is_current = |group: Group| !self.is_stalled() && !self.lags(&group);
-        self.sets()
+    pub fn current_replicas(self) -> impl Iterator<Item = SetId> {
+        let is_current = move |group: Group| !self.is_stalled() && !self.lags(&group);
+        self.cluster
+            .sets()
             .filter_map(move |(set, handle)| handle.group().is_some_and(is_current).then_some(set))
     }
 
     /// Returns the reason why this node cannot serve its clients, if there is one apart from a lost quorum.
     #[must_use]
-    pub fn service_problem(&self) -> Option<ServiceProblem> {
+    pub fn service_problem(self) -> Option<ServiceProblem> {
         if self.is_stalled() {
             return Some(ServiceProblem::StalledDisk);
         }
         let is_watched = |set| {
-            self.table
+            self.cluster
+                .table
                 .remote(set)
                 .is_some_and(|remote| remote.is_watching())
         };
         let lagging = self
+            .cluster
             .all_groups()
             .find(|(set, group)| self.lags(group) && !is_watched(*set));
         lagging.map(|(set, _)| ServiceProblem::LaggingReplica(set))
     }
 
     /// Returns this node's response to a probe.
-    pub(crate) fn condition(&self) -> NodeCondition {
+    pub(crate) fn condition(self) -> NodeCondition {
         let millis = |span: Duration| leveret_base::Millis(span.as_millis() as u64);
         let last_write = *self.last_test_write.lock();
         NodeCondition {
-            is_serving: self.lifecycle.is_serving(),
+            is_serving: self.cluster.lifecycle.is_serving(),
             is_stalled: self.is_stalled(),
-            bucket: self.tier().access(),
+            bucket: self.cluster.tier().access(),
             last_write: last_write
                 .map(|(began_at, took)| (millis(began_at.elapsed()), millis(took))),
         }
@@ -231,7 +240,7 @@ impl Cluster {
 
     /// Returns whether `is_slow` is true for the last test writes of a group's other voters, and the number of its voters.
     fn is_slow_in(
-        &self,
+        self,
         group: &Group,
         is_slow: impl Fn(std::vec::IntoIter<(Duration, Duration)>, usize) -> bool,
     ) -> bool {
@@ -239,21 +248,22 @@ impl Cluster {
         let writes = Vec::from_iter(
             voters
                 .keys()
-                .filter_map(|node| self.neighbours.last_write_of(*node)),
+                .filter_map(|node| self.cluster.neighbours.last_write_of(*node)),
         );
         is_slow(writes.into_iter(), voters.len())
     }
 
     /// Completes when several test writes in a row show that a stalled disk may return.
-    async fn await_fast_disk(&self) {
+    async fn await_fast_disk(self) {
         let mut fast_writes = 0;
         while fast_writes < FAST_WRITES_MIN {
-            self.options.hub.node_suspected.notify_one();
+            self.cluster.options.hub.node_suspected.notify_one();
             let began_at = Instant::now();
-            self.topology_group.probe_disk().await;
+            self.cluster.topology_group.probe_disk().await;
             let took = began_at.elapsed();
             let is_slow = |writes, voters| is_disk_still_slow(took, writes, voters);
             fast_writes = if self
+                .cluster
                 .all_groups()
                 .all(|(_, group)| self.is_slow_in(&group, is_slow))
             {
@@ -266,7 +276,7 @@ impl Cluster {
     }
 
     /// Completes when the pending test write has stalled.
-    async fn await_stall(&self) {
+    async fn await_stall(self) {
         // The checks are counted, because a pause of this process is no stall of its disk.
         let mut pending_for = Duration::ZERO;
         loop {
@@ -274,11 +284,12 @@ impl Cluster {
             pending_for += STALL_CHECK_INTERVAL;
             if pending_for > STALL_MIN / 2 {
                 // A node of a large cluster seldom probes most members.
-                self.options.hub.node_suspected.notify_one();
+                self.cluster.options.hub.node_suspected.notify_one();
             }
             let is_slow = |writes, voters| is_disk_stalled(pending_for, writes, voters);
             // A set may need a slow disk for its quorum. A hung one is of no use to it.
             let mut groups = self
+                .cluster
                 .all_groups()
                 .filter(|(set, _)| *set == SetId::TOPOLOGY || pending_for < HUNG_AFTER);
             if groups.all(|(_, group)| self.is_slow_in(&group, is_slow)) {
@@ -293,7 +304,7 @@ pub async fn watch_disk(cluster: Arc<Cluster>) {
     let links = &cluster.options.links;
     loop {
         sleep(TEST_WRITE_INTERVAL).await;
-        _ = cluster.problem_since_start();
+        _ = cluster.monitor().problem_since_start();
         if cluster
             .topology
             .read(|topology| topology.members().nodes().count())
@@ -305,17 +316,17 @@ pub async fn watch_disk(cluster: Arc<Cluster>) {
         tokio::select! {
             biased;
             () = &mut write => {}
-            () = cluster.await_stall() => {
+            () = cluster.monitor().await_stall() => {
                 tracing::error!("this node's disk has stalled; the node takes part in no broker set until the disk has recovered");
                 drop(timeout(STALL_CHECK_INTERVAL, cluster.yield_leaderships()).await);
                 links.set_stalled(true);
                 write.await;
-                cluster.await_fast_disk().await;
+                cluster.monitor().await_fast_disk().await;
                 links.set_stalled(false);
                 tracing::warn!(seconds = began_at.elapsed().as_secs(), "this node's disk has recovered");
                 continue;
             }
         }
-        *cluster.last_test_write.lock() = Some((began_at, began_at.elapsed()));
+        *cluster.monitor().last_test_write.lock() = Some((began_at, began_at.elapsed()));
     }
 }

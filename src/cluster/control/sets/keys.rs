@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use crate::sets::Cluster;
+use crate::sets::services::ClusterSecrets;
 use leveret_replication::peer::PeerSecurity;
 use leveret_topology::{AccessKey, KeyCommand, TopologyCommand};
 
@@ -20,10 +21,10 @@ pub struct DecryptedAccessKey {
     pub secret: String,
 }
 
-impl Cluster {
+impl<'a> ClusterSecrets<'a> {
     /// Returns the access key `id`, or `None` if it does not exist or this node cannot decrypt its secret.
     #[must_use]
-    pub fn access_key(&self, id: &str) -> Option<DecryptedAccessKey> {
+    pub fn access_key(self, id: &str) -> Option<DecryptedAccessKey> {
         let key = self
             .topology
             .read(|topology| topology.user_table().key(id).cloned())?;
@@ -37,13 +38,13 @@ impl Cluster {
 
     /// Returns the credentials with which this node authenticates itself and its peers.
     #[must_use]
-    pub fn peer_security(&self) -> &PeerSecurity {
+    pub fn peer_security(self) -> &'a PeerSecurity {
         self.options.links.security()
     }
 
     /// Returns the number of access keys that are not encrypted with this node's present secret.
     #[must_use]
-    pub fn keys_with_another_secret(&self) -> usize {
+    pub fn keys_with_another_secret(self) -> usize {
         let vault = self.options.links.vault();
         let is_current = |key: &AccessKey| {
             vault
@@ -61,26 +62,26 @@ impl Cluster {
 
     /// Returns a message authentication code for `bytes` that only members of this cluster can compute.
     #[must_use]
-    pub fn seal(&self, bytes: &[u8]) -> [u8; 16] {
+    pub fn seal(self, bytes: &[u8]) -> [u8; 16] {
         self.options.links.seal(bytes)
     }
 
     /// Returns whether a member of this cluster has computed this [`Self::seal`].
     #[must_use]
-    pub fn is_valid_seal(&self, bytes: &[u8], seal: &[u8]) -> bool {
+    pub fn is_valid_seal(self, bytes: &[u8], seal: &[u8]) -> bool {
         self.options.links.is_valid_seal(bytes, seal)
     }
 
     /// Encrypts a secret for the record of the access key `id`. Returns `None` if encryption fails.
     #[must_use]
-    pub fn seal_secret(&self, id: &str, secret: &str) -> Option<Vec<u8>> {
+    pub fn seal_secret(self, id: &str, secret: &str) -> Option<Vec<u8>> {
         self.options.links.vault().seal(id, secret)
     }
 
     /// Decrypts the output of [`Self::seal_secret`] for `id`. Returns `None` if it was encrypted with a cluster secret that this node does
     /// not have.
     #[must_use]
-    pub fn open_secret(&self, id: &str, sealed: &[u8]) -> Option<String> {
+    pub fn open_secret(self, id: &str, sealed: &[u8]) -> Option<String> {
         let opened = self.options.links.vault().open(id, sealed);
         opened.map(|opened| opened.secret)
     }

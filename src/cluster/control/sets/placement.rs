@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::options::BalanceMode;
 use crate::rules::{DISK_ALARM, DISK_FULL};
-use crate::sets::Cluster;
+use crate::sets::services::QueuePlacer;
 use leveret_base::{NodeId, SetId};
 use leveret_topology::{DeclareQueue, QueueRecord, SetRecord};
 
@@ -61,15 +61,16 @@ pub(crate) fn has_quorum(voters: &[NodeId], unreachable: &BTreeSet<NodeId>) -> b
     reachable.count() * 2 > voters.len()
 }
 
-impl Cluster {
+impl QueuePlacer<'_> {
     /// Chooses up to `parts` sets for a queue with this home zone, from what this node knows already. [`Self::place_new`] also probes them.
     #[must_use]
-    pub fn place(&self, parts: usize, home_zone: Option<&str>) -> Vec<SetId> {
-        let unreachable = self.health().unreachable();
-        let load = self.load().summary().unwrap_or_default();
-        let uses_load = load.waiting.is_empty() && self.options.balance.mode != BalanceMode::Off;
-        let keeps_spares = self.options.balance.mode == BalanceMode::On;
-        let sets = self.topology.read(|topology| {
+    pub fn place(self, parts: usize, home_zone: Option<&str>) -> Vec<SetId> {
+        let unreachable = self.cluster.monitor().health().unreachable();
+        let load = self.cluster.load().summary().unwrap_or_default();
+        let uses_load =
+            load.waiting.is_empty() && self.cluster.options.balance.mode != BalanceMode::Off;
+        let keeps_spares = self.cluster.options.balance.mode == BalanceMode::On;
+        let sets = self.cluster.topology.read(|topology| {
             let sets = topology.members().sets().map(|set| {
                 let is_down = topology.scheduling().is_unavailable(set.id)
                     || !has_quorum(&set.members, &unreachable)
@@ -101,8 +102,9 @@ impl Cluster {
 
     /// Chooses up to `count` sets for internal queues. They are all in the main zone, if that has any that can take them.
     #[must_use]
-    pub fn place_in_main_zone(&self, count: usize) -> Vec<SetId> {
+    pub fn place_in_main_zone(self, count: usize) -> Vec<SetId> {
         let main_zone = self
+            .cluster
             .topology
             .read(|topology| topology.members().layout().zones.main_zone.clone());
         self.only_at_home(
@@ -112,8 +114,8 @@ impl Cluster {
     }
 
     /// Returns those of `sets` that have this home zone, or all of them if none has.
-    pub(crate) fn only_at_home(&self, mut sets: Vec<SetId>, home_zone: Option<&str>) -> Vec<SetId> {
-        self.topology.read(|topology| {
+    pub(crate) fn only_at_home(self, mut sets: Vec<SetId>, home_zone: Option<&str>) -> Vec<SetId> {
+        self.cluster.topology.read(|topology| {
             let is_at_home = |set: &SetId| {
                 topology
                     .members()
@@ -128,27 +130,32 @@ impl Cluster {
     }
 
     /// Returns the sets that can take a partition of an existing queue, the best first.
-    pub(crate) fn sets_for(&self, record: &QueueRecord) -> Vec<SetId> {
-        let home_zone = self.topology.read(|topology| topology.home_zone_of(record));
+    pub(crate) fn sets_for(self, record: &QueueRecord) -> Vec<SetId> {
+        let home_zone = self
+            .cluster
+            .topology
+            .read(|topology| topology.home_zone_of(record));
         self.place(usize::MAX, home_zone.as_deref())
     }
 
     /// Returns whether the leader locator of a client's declaration on this node is `client-local`.
     #[must_use]
-    pub fn is_client_local(&self, declare: &DeclareQueue) -> bool {
-        self.topology
-            .read(|topology| topology.is_client_local(declare, self.options.is_client_local))
+    pub fn is_client_local(self, declare: &DeclareQueue) -> bool {
+        self.cluster.topology.read(|topology| {
+            topology.is_client_local(declare, self.cluster.options.is_client_local)
+        })
     }
 
     /// Chooses responsive broker sets for a replicated queue's declaration. No set is probed if the queue already exists.
-    pub async fn place_new(&self, declare: &mut DeclareQueue) {
+    pub async fn place_new(self, declare: &mut DeclareQueue) {
         if !self
+            .cluster
             .topology
             .read(|topology| topology.is_replicated(declare))
         {
             return;
         }
-        let (needs_probe, home_zone) = self.topology.read(|topology| {
+        let (needs_probe, home_zone) = self.cluster.topology.read(|topology| {
             let is_new = topology.queue(&declare.vhost, &declare.name).is_none();
             (
                 is_new && topology.members().nodes().count() > SetRecord::REPLICAS,
@@ -174,11 +181,11 @@ impl Cluster {
     }
 
     /// Returns true if a broker set commits a command within [`PROBE_TIMEOUT`].
-    async fn probe(&self, set: SetId) -> bool {
+    async fn probe(self, set: SetId) -> bool {
         if self.placement.probed_within(set, PROBE_VALID, true) {
             return true;
         }
-        let result = timeout(PROBE_TIMEOUT, self.round_trip(set)).await;
+        let result = timeout(PROBE_TIMEOUT, self.cluster.round_trip(set)).await;
         let succeeded = matches!(result, Ok(Ok(())));
         if !succeeded {
             tracing::warn!(%set, "a broker set does not answer, so new queues are placed in other sets");

@@ -21,6 +21,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::sets::services::PolicyService;
 use leveret_base::{ClusterLevel, Limit, QueueId, SetId};
 use leveret_queue::set::{Command, IfMissing, QueueConfig};
 use leveret_topology::{NodeRecord, QueueRecord};
@@ -84,6 +85,7 @@ async fn follow(
             .await
             .unwrap_or_default();
         cluster
+            .policies()
             .applied_policies
             .send_modify(|applied| match state.version {
                 Some((version, _)) => drop(applied.insert(set, version)),
@@ -139,7 +141,7 @@ async fn await_epoch(cluster: &Cluster, set: SetId, epoch: u64, first_version: &
     }
     let (version, mut applied) = (
         cluster.topology.policies_version(),
-        cluster.applied_policies.subscribe(),
+        cluster.policies().applied_policies.subscribe(),
     );
     if first_version.load(Ordering::Acquire) != version {
         drop(
@@ -182,7 +184,7 @@ fn configurations(
             .topology
             .read(|topology| topology.queue_by_id(*queue).cloned())
     });
-    records.map(move |record| cluster.configuration_of(&record, set))
+    records.map(move |record| cluster.policies().configuration_of(&record, set))
 }
 
 fn leads(set: SetId, handle: &SetHandle) -> bool {
@@ -302,29 +304,29 @@ async fn find_differences(
     differing
 }
 
-impl Cluster {
+impl PolicyService<'_> {
     /// The longest wait for a changed policy to reach the queues. After that, the leaders apply it in the background.
     pub const POLICY_TIMEOUT: Duration = Duration::from_secs(5);
 
     /// Returns the current configuration for a queue's state machine.
     #[must_use]
-    pub fn config_of(&self, record: &QueueRecord) -> QueueConfig {
-        let level = self.topology.read(|topology| topology.level());
-        record.config(&self.options.queue_defaults, level)
+    pub fn config_of(self, record: &QueueRecord) -> QueueConfig {
+        let level = self.cluster.topology.read(|topology| topology.level());
+        record.config(&self.cluster.options.queue_defaults, level)
     }
 
     /// Returns the current configuration of a queue's partition, and its epoch.
-    fn dated_config(&self, record: &QueueRecord, set: SetId) -> (Box<QueueConfig>, Option<u64>) {
-        let (config, epoch) = self.topology.read_with_epoch(|topology| {
+    fn dated_config(self, record: &QueueRecord, set: SetId) -> (Box<QueueConfig>, Option<u64>) {
+        let (config, epoch) = self.cluster.topology.read_with_epoch(|topology| {
             let current = topology.queue_by_id(record.id).unwrap_or(record);
-            current.config_in(set, &self.options.queue_defaults, topology.level())
+            current.config_in(set, &self.cluster.options.queue_defaults, topology.level())
         });
         (Box::new(config), Some(epoch))
     }
 
     /// Returns the command that gives a queue's partition in `set` its current configuration.
     #[must_use]
-    pub fn configuration_of(&self, record: &QueueRecord, set: SetId) -> Command {
+    pub fn configuration_of(self, record: &QueueRecord, set: SetId) -> Command {
         let queue = record.id;
         match self.dated_config(record, set) {
             (config, Some(epoch)) => Command::ConfigureAt {
@@ -338,7 +340,7 @@ impl Cluster {
 
     /// Returns the command that creates a queue's partition in `set`. The queue's home set replies `NoQueue` if it has deleted the queue.
     #[must_use]
-    pub fn creation_of(&self, record: &QueueRecord, set: SetId) -> Command {
+    pub fn creation_of(self, record: &QueueRecord, set: SetId) -> Command {
         let if_missing = match set == record.home {
             // The partition may just have been retired.
             true if !record.is_active_in(set) => IfMissing::OnlyReport,
@@ -359,9 +361,9 @@ impl Cluster {
 
     /// Waits until the broker sets have committed the current policies, as a declaration waits for its queue's set. Returns the sets that
     /// have not confirmed this.
-    pub async fn await_policies(&self) -> Vec<SetId> {
-        let (mut nodes, sets) = self.records();
-        let unreachable = self.health().unreachable();
+    pub async fn await_policies(self) -> Vec<SetId> {
+        let (mut nodes, sets) = self.cluster.records();
+        let unreachable = self.cluster.monitor().health().unreachable();
         nodes.retain(|node| !unreachable.contains(&node.id));
         let (late, mut changes) = watch::channel(sets);
         let ask_all = join_all(nodes.iter().map(|node| async {
@@ -379,12 +381,12 @@ impl Cluster {
         late.borrow().iter().map(|set| set.id).collect()
     }
 
-    async fn ask_for_policies(&self, node: &NodeRecord) -> Vec<SetId> {
-        if node.id == self.pipe.node {
+    async fn ask_for_policies(self, node: &NodeRecord) -> Vec<SetId> {
+        if node.id == self.cluster.pipe.node {
             return self.await_policies_here().await;
         }
         let request = PeerRequest::AwaitPolicies.encode();
-        let response = self.options.links.control(node.id, request).await;
+        let response = self.cluster.options.links.control(node.id, request).await;
         match response.map(|bytes| PeerResponse::decode(&bytes)) {
             Ok(Ok(PeerResponse::Sets(sets))) => sets,
             _ => Vec::new(),
@@ -393,11 +395,14 @@ impl Cluster {
 
     /// Waits until this node's exclusive and non-durable queues follow the policies in its copy of the topology. Its topology lease
     /// therefore covers them.
-    pub(super) async fn await_policies_of_local_set(&self) {
-        if !self.lifecycle.is_serving() {
+    pub(super) async fn await_policies_of_local_set(self) {
+        if !self.cluster.lifecycle.is_serving() {
             return;
         }
-        let (set, version) = (SetId::local(self.node()), self.topology.policies_version());
+        let (set, version) = (
+            SetId::local(self.cluster.node()),
+            self.cluster.topology.policies_version(),
+        );
         let mut applied = self.applied_policies.subscribe();
         drop(
             applied
@@ -407,19 +412,20 @@ impl Cluster {
     }
 
     /// Waits until the sets that this node leads follow the current policies, and returns those that do.
-    pub(crate) async fn await_policies_here(&self) -> Vec<SetId> {
+    pub(crate) async fn await_policies_here(self) -> Vec<SetId> {
         // A node that does not serve yet catches up with the topology before it accepts clients.
-        if !self.lifecycle().is_serving() || !self.try_sync_topology().await {
+        if !self.cluster.lifecycle().is_serving() || !self.cluster.try_sync_topology().await {
             return Vec::new();
         }
         let (version, mut applied) = (
-            self.topology.policies_version(),
+            self.cluster.topology.policies_version(),
             self.applied_policies.subscribe(),
         );
         let is_current =
             |applied: &BTreeMap<SetId, u64>, set: &SetId| applied.get(set) >= Some(&version);
         let all_led = applied.wait_for(|applied| {
-            self.sets()
+            self.cluster
+                .sets()
                 .all(|(set, handle)| is_current(applied, &set) || !leads(set, handle))
         });
         drop(timeout(REPORT_TIMEOUT, all_led).await);

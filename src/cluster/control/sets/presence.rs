@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::sets::Cluster;
+use crate::sets::services::CheckIns;
 use leveret_base::{NodeId, SetId};
 use leveret_queue::set::{Command, Reply};
 use leveret_replication::outbox::Outbox;
@@ -178,17 +179,17 @@ pub async fn run(cluster: Arc<Cluster>) {
     let interval = interval.clamp(CHECK_IN_INTERVAL_MIN, CHECK_IN_INTERVAL_MAX);
     let mut logged_lapses = None;
     loop {
-        if let Some(at) = cluster.check_in(interval * 2).await
+        if let Some(at) = cluster.check_ins().check_in(interval * 2).await
             && cluster.presence.confirm(at, Instant::now())
         {
             // Deliveries may be waiting after a late response, even if it caused no lapse.
-            cluster.resume_deliveries();
+            cluster.check_ins().resume_deliveries();
         }
         let lapses = cluster.presence.lapses();
         let mut all_checked = true;
         for (set, outbox) in cluster.table.outboxes() {
             all_checked &= set.is_local() || outbox.checked_lapses() == lapses;
-            cluster.check_leases_in_set(outbox);
+            cluster.check_ins().check_leases_in_set(outbox);
         }
         if all_checked && *logged_lapses.get_or_insert(lapses) != lapses {
             logged_lapses = Some(lapses);
@@ -203,7 +204,7 @@ pub async fn renew_in_sets(cluster: Arc<Cluster>) {
     let interval = cluster.presence.validity / (2 * CHECK_INS_PER_VALIDITY);
     loop {
         tokio::time::sleep(interval.clamp(CHECK_IN_INTERVAL_MIN, RENEW_CHECK_MAX)).await;
-        if cluster.is_stalled() {
+        if cluster.monitor().is_stalled() {
             continue;
         }
         for (set, outbox) in cluster.table.outboxes() {
@@ -217,15 +218,15 @@ pub async fn renew_in_sets(cluster: Arc<Cluster>) {
                 .spawn_cancellable("presence", async move {
                     let applied = reply.await.is_ok();
                     node.presence.end_renewal(set, applied.then_some(sent));
-                    node.resume_deliveries();
+                    node.check_ins().resume_deliveries();
                 });
         }
     }
 }
 
-impl Cluster {
-    fn resume_deliveries(&self) {
-        for mailbox in self.registry.mailboxes() {
+impl CheckIns<'_> {
+    fn resume_deliveries(self) {
+        for mailbox in self.cluster.registry.mailboxes() {
             mailbox.notify();
         }
     }
@@ -233,26 +234,26 @@ impl Cluster {
     /// Returns whether this node's consumers certainly still hold their leases in `set`.
     #[must_use]
     #[inline]
-    pub fn leases_valid(&self, set: SetId) -> bool {
-        let handle = self.table.get(set);
+    pub fn leases_valid(self, set: SetId) -> bool {
+        let handle = self.cluster.table.get(set);
         handle.is_none_or(|handle| self.presence.leases_valid(handle.outbox()))
     }
 
     /// Checks in with the controller. Returns the latest time at which it is known to have counted this node as present.
-    pub(crate) async fn check_in(&self, limit: Duration) -> Option<Instant> {
+    pub(crate) async fn check_in(self, limit: Duration) -> Option<Instant> {
         let now = Instant::now();
-        if self.is_stalled() {
+        if self.cluster.monitor().is_stalled() {
             return None;
         }
-        if self.topology_group.is_leader() {
+        if self.cluster.topology_group.is_leader() {
             // No other node can be elected until a majority has not heard from this leader for an election timeout.
-            let silence = self.topology_group.last_contact().majority?;
+            let silence = self.cluster.topology_group.last_contact().majority?;
             return now.checked_sub(silence);
         }
-        let leader = self.topology_group.leader()?;
+        let leader = self.cluster.topology_group.leader()?;
 
-        let node = self.pipe.node;
-        let links = &self.options.links;
+        let node = self.cluster.pipe.node;
+        let links = &self.cluster.options.links;
         let response = links
             .ask(leader, PeerRequest::CheckIn { node }, limit)
             .await;
@@ -260,8 +261,8 @@ impl Cluster {
     }
 
     /// Handles [`PeerRequest::CheckIn`].
-    pub(crate) fn handle_check_in(&self, node: NodeId) -> PeerResponse {
-        if !self.topology_group.is_leader() {
+    pub(crate) fn handle_check_in(self, node: NodeId) -> PeerResponse {
+        if !self.cluster.topology_group.is_leader() {
             return PeerResponse::Refused("this node does not lead the topology".to_owned());
         }
         self.presence.record_check_in(node);
@@ -269,7 +270,7 @@ impl Cluster {
     }
 
     /// Checks whether a broker set has revoked this node's leases, if there was a lapse since the last check.
-    fn check_leases_in_set(&self, outbox: &Arc<Outbox<Reply>>) {
+    fn check_leases_in_set(self, outbox: &Arc<Outbox<Reply>>) {
         let lapses = self.presence.lapses();
         if outbox.set().is_local()
             || outbox.checked_lapses() == lapses
@@ -278,8 +279,8 @@ impl Cluster {
             return;
         }
         let reply = outbox.request(&Command::NodeReturned);
-        let (outbox, registry) = (Arc::clone(outbox), Arc::clone(&self.registry));
-        self.supervisor.spawn_cancellable("presence", async move {
+        let (outbox, registry) = (Arc::clone(outbox), Arc::clone(&self.cluster.registry));
+        self.cluster.supervisor.spawn_cancellable("presence", async move {
             match reply.await {
                 Ok(_) => {
                     outbox.mark_lapses_checked(lapses);

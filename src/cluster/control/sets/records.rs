@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 
 use crate::planner::{self, ClusterState, NodeHealth};
 use crate::sets::Cluster;
+use crate::sets::services::OwnMembership;
 use leveret_base::{NodeId, QueueId, SetId};
 use leveret_queue::set::Command;
 use leveret_replication::outbox::SetUnavailable;
@@ -15,17 +16,17 @@ use leveret_topology::{NodeRecord, SetRecord};
 
 const RESPONSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
-impl Cluster {
+impl OwnMembership<'_> {
     /// Returns this node's current membership status.
     #[must_use]
-    pub fn membership_status(&self) -> MembershipStatus {
-        let options = &self.options;
+    pub fn membership_status(self) -> MembershipStatus {
+        let options = &self.cluster.options;
         let messages = self.count_messages(|_| true);
-        self.topology.read(|topology| {
+        self.cluster.topology.read(|topology| {
             let others = topology
                 .members()
                 .nodes()
-                .filter(|node| node.id != self.pipe.node);
+                .filter(|node| node.id != self.cluster.pipe.node);
             MembershipStatus {
                 name: options.name.clone(),
                 token: options.token,
@@ -37,12 +38,58 @@ impl Cluster {
     }
 
     /// Counts the messages in some of this node's sets.
-    pub(crate) fn count_messages(&self, includes: impl Fn(SetId) -> bool) -> u64 {
-        let sets = self.sets().filter(|(set, _)| includes(*set));
+    pub(crate) fn count_messages(self, includes: impl Fn(SetId) -> bool) -> u64 {
+        let sets = self.cluster.sets().filter(|(set, _)| includes(*set));
         let queues = sets.flat_map(|(_, handle)| handle.queue_stats().flatten());
         queues.map(|(_, stats, _)| stats.stored()).sum()
     }
 
+    /// Returns whether no member has ever restarted, which means that the cluster was never upgraded.
+    #[must_use]
+    pub fn is_new(self) -> bool {
+        self.cluster
+            .topology
+            .read(|topology| topology.members().nodes().all(|node| node.incarnation <= 1))
+    }
+
+    /// Returns whether this node's configuration holds the feature level.
+    #[must_use]
+    pub fn holds_level(self) -> bool {
+        self.cluster.options.upgrades.holds_level
+    }
+
+    /// Returns whether this node holds the feature level, or was upgraded too recently to raise it.
+    pub(crate) fn keeps_level(self) -> bool {
+        let from = *self.cluster.lifecycle().may_raise_level_at.lock();
+        self.holds_level()
+            || (from.is_some_and(|from| tokio::time::Instant::now() < from) && !self.is_new())
+    }
+
+    /// Returns whether a member keeps the feature level. One that does not respond may do so.
+    pub(crate) async fn is_level_held(self) -> bool {
+        let others = self.cluster.other_nodes().into_iter();
+        let responses = others.map(|(node, ..)| {
+            self.cluster
+                .options
+                .links
+                .ask(node, PeerRequest::HoldsLevel, RESPONSE_TIMEOUT)
+        });
+        self.keeps_level()
+            || !join_all(responses)
+                .await
+                .iter()
+                .all(|response| matches!(response, Ok(PeerResponse::Refused(_))))
+    }
+
+    /// Returns whether a set's feature level is still below the topology's. Callers then postpone ending leases, so that the new level's
+    /// rules apply.
+    pub(crate) fn set_level_lags(self, handle: &SetHandle) -> bool {
+        let level = self.cluster.topology.read(|topology| topology.level());
+        handle.with(|replica| replica.machine().level() < level) == Some(true)
+    }
+}
+
+impl Cluster {
     /// Returns copies of the node records and the set records.
     pub(crate) fn records(&self) -> (Vec<NodeRecord>, Vec<SetRecord>) {
         self.topology.read(|topology| {
@@ -62,48 +109,6 @@ impl Cluster {
             .request(&inspect)
             .await
             .map(drop)
-    }
-
-    /// Returns whether no member has ever restarted, which means that the cluster was never upgraded.
-    #[must_use]
-    pub fn is_new(&self) -> bool {
-        self.topology
-            .read(|topology| topology.members().nodes().all(|node| node.incarnation <= 1))
-    }
-
-    /// Returns whether this node's configuration holds the feature level.
-    #[must_use]
-    pub fn holds_level(&self) -> bool {
-        self.options.upgrades.holds_level
-    }
-
-    /// Returns whether this node holds the feature level, or was upgraded too recently to raise it.
-    pub(crate) fn keeps_level(&self) -> bool {
-        let from = *self.lifecycle().may_raise_level_at.lock();
-        self.holds_level()
-            || (from.is_some_and(|from| tokio::time::Instant::now() < from) && !self.is_new())
-    }
-
-    /// Returns whether a member keeps the feature level. One that does not respond may do so.
-    pub(crate) async fn is_level_held(&self) -> bool {
-        let others = self.other_nodes().into_iter();
-        let responses = others.map(|(node, ..)| {
-            self.options
-                .links
-                .ask(node, PeerRequest::HoldsLevel, RESPONSE_TIMEOUT)
-        });
-        self.keeps_level()
-            || !join_all(responses)
-                .await
-                .iter()
-                .all(|response| matches!(response, Ok(PeerResponse::Refused(_))))
-    }
-
-    /// Returns whether a set's feature level is still below the topology's. Callers then postpone ending leases, so that the new level's
-    /// rules apply.
-    pub(crate) fn set_level_lags(&self, handle: &SetHandle) -> bool {
-        let level = self.topology.read(|topology| topology.level());
-        handle.with(|replica| replica.machine().level() < level) == Some(true)
     }
 
     /// Returns the nodes that should vote in the topology, given those that vote now.

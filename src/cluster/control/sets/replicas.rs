@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::sets::services::ClusterReports;
 use leveret_base::{NodeId, SetId, Timestamp};
 use leveret_log::PageFiles;
 use leveret_queue::set::{Reply, SetMachine};
@@ -53,10 +54,12 @@ impl Cluster {
     pub(crate) fn all_groups(&self) -> impl Iterator<Item = (SetId, Group)> {
         std::iter::once((SetId::TOPOLOGY, self.topology_group.clone())).chain(self.broker_groups())
     }
+}
 
+impl ClusterReports<'_> {
     /// Returns the latest checksums of the state of each replica that runs on this node.
-    pub fn state_checksums(&self) -> impl Iterator<Item = (SetId, StateChecksum)> {
-        self.all_groups().flat_map(|(set, group)| {
+    pub fn state_checksums(self) -> impl Iterator<Item = (SetId, StateChecksum)> {
+        self.cluster.all_groups().flat_map(|(set, group)| {
             let checksums = group.state_checksums().into_iter();
             checksums.map(move |checksum| (set, checksum))
         })

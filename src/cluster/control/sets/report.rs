@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::planner::GroupStatus;
 use crate::sets::node_report::{NodeReport, ReportedReplica};
+use crate::sets::services::ClusterReports;
 use leveret_base::{NodeId, SetId};
 use leveret_raft::{Group, TransferProgress};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
@@ -144,19 +145,20 @@ fn status_of(replica: ReportedReplica, sets: &[SetRecord]) -> GroupStatus {
     }
 }
 
-impl Cluster {
+impl<'a> ClusterReports<'a> {
     /// Returns a report for each replica that runs here, starting with the topology's.
-    pub fn replicas(&self) -> impl Iterator<Item = ReplicaReport> {
-        self.all_groups()
+    pub fn replicas(self) -> impl Iterator<Item = ReplicaReport> {
+        self.cluster
+            .all_groups()
             .map(|(set, group)| ReplicaReport::from_group(set, &group))
     }
 
     /// Returns a node's report, or `None` if the node does not send it in time.
-    pub(crate) async fn report_of(&self, node: NodeId) -> Option<NodeReport> {
-        if node == self.pipe.node {
+    pub(crate) async fn report_of(self, node: NodeId) -> Option<NodeReport> {
+        if node == self.cluster.pipe.node {
             return Some(self.report());
         }
-        let links = &self.options.links;
+        let links = &self.cluster.options.links;
 
         match links.ask(node, PeerRequest::Report, REPORT_TIMEOUT).await {
             Ok(PeerResponse::Text(report)) => Some(NodeReport(report)),
@@ -165,42 +167,50 @@ impl Cluster {
     }
 
     /// Requests the status of their groups from all nodes that are not known to be unreachable.
-    pub(crate) async fn group_statuses(&self) -> BTreeMap<SetId, GroupStatus> {
-        let ((nodes, sets), unreachable) = (self.records(), self.health().unreachable());
+    pub(crate) async fn group_statuses(self) -> BTreeMap<SetId, GroupStatus> {
+        let ((nodes, sets), unreachable) = (
+            self.cluster.records(),
+            self.cluster.monitor().health().unreachable(),
+        );
         let reachable = nodes.iter().filter(|node| !unreachable.contains(&node.id));
         let reports = futures_util::future::join_all(reachable.map(|node| self.report_of(node.id)));
         let reports: Vec<_> = reports.await.into_iter().flatten().collect();
         combine(&reports, &sets)
     }
 
-    /// Returns the members that the topology has assigned to a broker set.
-    pub(crate) fn members_of(&self, set: SetId) -> Vec<NodeId> {
-        self.topology()
-            .read(|topology| Some(topology.members().set(set)?.members.clone()))
-            .unwrap_or_default()
-    }
-
     /// Returns a node's name for a message, or its id if it has no name.
     #[must_use]
-    pub fn name_of(&self, node: NodeId) -> String {
+    pub fn name_of(self, node: NodeId) -> String {
         let name = self
+            .cluster
             .topology
             .read(|topology| topology.members().name_of(node));
-        name.unwrap_or_else(|| match self.options().links.address(node) {
-            Some(address) if !self.lifecycle().is_serving() => format!("node {node} at {address}"),
+        name.unwrap_or_else(|| match self.cluster.options().links.address(node) {
+            Some(address) if !self.cluster.lifecycle().is_serving() => {
+                format!("node {node} at {address}")
+            }
             _ => format!("node {node}"),
         })
     }
 
     /// Returns the names of nodes as a list for a message.
-    pub(crate) fn names_of<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+    pub(crate) fn names_of(self, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
         let names: Vec<String> = nodes.into_iter().map(|node| self.name_of(*node)).collect();
         names.join(", ")
     }
 
     /// Describes this node's replicas.
-    pub(crate) fn report(&self) -> NodeReport {
-        NodeReport::new(self.pipe.node, self.replicas())
+    pub(crate) fn report(self) -> NodeReport {
+        NodeReport::new(self.cluster.pipe.node, self.replicas())
+    }
+}
+
+impl Cluster {
+    /// Returns the members that the topology has assigned to a broker set.
+    pub(crate) fn members_of(&self, set: SetId) -> Vec<NodeId> {
+        self.topology()
+            .read(|topology| Some(topology.members().set(set)?.members.clone()))
+            .unwrap_or_default()
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::sets::services::HealthMonitor;
 use leveret_base::NodeId;
 use leveret_raft::BoxFuture;
 
@@ -67,17 +68,14 @@ impl Cluster {
         })
     }
 
-    /// See [`ClusterHealth::reported_unreachable`](crate::ClusterHealth::reported_unreachable).
-    #[must_use]
-    pub fn unreachable_nodes(&self) -> BTreeMap<NodeId, Duration> {
-        self.health().reported_unreachable()
-    }
-
     /// Returns the other nodes by name, each with the time for which it has been unreachable. A member whose disk was replaced is left
     /// out, because its successor has its name.
     #[must_use]
     pub fn peers_by_name(&self) -> BTreeMap<String, Option<Duration>> {
-        let (others, unreachable) = (self.other_nodes().into_iter(), self.unreachable_nodes());
+        let (others, unreachable) = (
+            self.other_nodes().into_iter(),
+            self.monitor().unreachable_nodes(),
+        );
         // The IDs ascend, so a successor replaces its predecessor.
         let peers = others.filter(|(_, name, _)| *name != self.options.name);
         peers
@@ -117,5 +115,13 @@ impl Cluster {
             }
         });
         futures_util::future::join_all(responses).await
+    }
+}
+
+impl HealthMonitor<'_> {
+    /// See [`ClusterHealth::reported_unreachable`](crate::ClusterHealth::reported_unreachable).
+    #[must_use]
+    pub fn unreachable_nodes(self) -> BTreeMap<NodeId, Duration> {
+        self.health().reported_unreachable()
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::sets::Cluster;
 use crate::sets::placement::has_quorum;
+use crate::sets::services::HealthMonitor;
 use leveret_base::{NodeId, PipeId, SetId};
 use leveret_raft::Group;
 use leveret_topology::{MembersCommand, TopologyCommand};
@@ -49,23 +50,34 @@ impl Cluster {
             }
         }
     }
+}
 
+impl HealthMonitor<'_> {
     /// Completes when this node has pending commands, and none of them can complete because their sets have lost their quorum.
-    pub async fn quorum_lost(&self) {
+    pub async fn quorum_lost(self) {
         while !self.pending_commands_lack_quorum() {
-            if self.supervisor.is_stopping() {
+            if self.cluster.supervisor.is_stopping() {
                 // The regular probe task has already stopped.
-                self.neighbours.probe_all().await;
+                self.cluster.neighbours.probe_all().await;
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    fn pending_commands_lack_quorum(&self) -> bool {
-        let busy = self.table.outboxes().filter(|(_, pipe)| pipe.is_busy());
+    fn pending_commands_lack_quorum(self) -> bool {
+        let busy = self
+            .cluster
+            .table
+            .outboxes()
+            .filter(|(_, pipe)| pipe.is_busy());
         let mut busy: Vec<SetId> = busy.map(|(set, _)| set).collect();
-        busy.extend(self.topology_outbox.is_busy().then_some(SetId::TOPOLOGY));
-        let (leaders, unreachable) = (self.leaders(), self.health().unreachable());
+        busy.extend(
+            self.cluster
+                .topology_outbox
+                .is_busy()
+                .then_some(SetId::TOPOLOGY),
+        );
+        let (leaders, unreachable) = (self.cluster.leaders(), self.health().unreachable());
         let is_unavailable = |set: &SetId| {
             let leader = leaders.get(set).copied().flatten();
             let leaderless = leader.is_none_or(|leader| unreachable.contains(&leader));
@@ -75,11 +87,18 @@ impl Cluster {
     }
 
     /// Returns the voters of a set.
-    fn voters_of(&self, set: SetId) -> Vec<NodeId> {
+    fn voters_of(self, set: SetId) -> Vec<NodeId> {
         if set == SetId::TOPOLOGY {
-            return self.topology_group().members().voters.into_keys().collect();
+            return self
+                .cluster
+                .topology_group()
+                .members()
+                .voters
+                .into_keys()
+                .collect();
         }
         let members = self
+            .cluster
             .topology
             .read(|topology| topology.members().set(set).map(|set| set.members.clone()));
         members.unwrap_or_default()

@@ -14,9 +14,9 @@ pub const LAG_MIN: Duration = Duration::from_secs(5);
 pub fn findings(api: &Api) -> Vec<Finding> {
     let (cluster, mut found) = (&api.node.cluster, Vec::new());
     let (replicas, own_name, unreachable) = (
-        Vec::from_iter(cluster.replicas()),
-        cluster.name_of(cluster.node()),
-        cluster.health().unreachable(),
+        Vec::from_iter(cluster.reports().replicas()),
+        cluster.reports().name_of(cluster.node()),
+        cluster.monitor().health().unreachable(),
     );
     let pending_for = replicas
         .iter()
@@ -24,7 +24,7 @@ pub fn findings(api: &Api) -> Vec<Finding> {
         .max();
     // The other nodes report a disk that has stalled while theirs work.
     if let Some(pending_for) =
-        pending_for.filter(|pending_for| *pending_for >= LAG_MIN && !cluster.is_stalled())
+        pending_for.filter(|pending_for| *pending_for >= LAG_MIN && !cluster.monitor().is_stalled())
     {
         let problem = format!(
             "a write has been waiting for its disk for {}",
@@ -39,7 +39,11 @@ pub fn findings(api: &Api) -> Vec<Finding> {
         };
         let has_quorum = replica.voters.iter().filter(is_usable).count() * 2 > replica.voters.len();
         for (node, sent) in &replica.transfers {
-            let mut finding = finding(cluster.name_of(*node), replica.set, &describe(sent));
+            let mut finding = finding(
+                cluster.reports().name_of(*node),
+                replica.set,
+                &describe(sent),
+            );
             if !has_quorum && replica.voters.contains(node) {
                 finding.severity = Severity::Critical;
                 finding.problem +=

@@ -7,7 +7,7 @@ use leveret_net::tls::file_problems;
 /// Returns the findings about this node.
 pub fn findings(api: &Api) -> Vec<Finding> {
     let cluster = &api.node.cluster;
-    let security = cluster.peer_security();
+    let security = cluster.secrets().peer_security();
     let finding = |kind, problem: String, action: &str| {
         Finding::new(Severity::Warning, kind, &api.names.node, problem).with_action(action)
     };
@@ -28,7 +28,7 @@ pub fn findings(api: &Api) -> Vec<Finding> {
     if security.accepts_second_secret() {
         let problem =
             "a change of the cluster's secret is unfinished: the node accepts a second secret";
-        let (problem, action) = match cluster.keys_with_another_secret() {
+        let (problem, action) = match cluster.secrets().keys_with_another_secret() {
             0 => (
                 problem.to_owned(),
                 "Once every node uses the new secret, remove leveret.cluster.accepted_secret from each in turn",

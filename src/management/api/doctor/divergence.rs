@@ -14,7 +14,7 @@ type NodeChecksums = Vec<(u32, u64, u64)>;
 
 /// Returns this node's checksums for its report.
 pub fn local_checksums(cluster: &Cluster) -> Value {
-    let checksums = cluster.state_checksums();
+    let checksums = cluster.reports().state_checksums();
     let checksums = checksums.map(|(set, checksum)| (set.0, checksum.index, checksum.value));
     json!(checksums.collect::<NodeChecksums>())
 }

@@ -11,7 +11,7 @@ pub fn relay_findings(api: &Api) -> Vec<Finding> {
     let finding = |(node, advice)| {
         let problem = format!(
             "it reaches {} only through another node",
-            cluster.name_of(node)
+            cluster.reports().name_of(node)
         );
         Finding::new(
             Severity::Warning,
@@ -22,6 +22,7 @@ pub fn relay_findings(api: &Api) -> Vec<Finding> {
         .with_action(format!("The likely cause: {advice}"))
     };
     cluster
+        .monitor()
         .health()
         .relayed()
         .into_iter()

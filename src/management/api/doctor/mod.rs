@@ -194,7 +194,7 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     found.extend(links::setting_findings(api));
     let checksums = reports
         .iter()
-        .map(|(node, report)| (cluster.name_of(*node), &report["checksums"]));
+        .map(|(node, report)| (cluster.reports().name_of(*node), &report["checksums"]));
     found.extend(divergence::findings(checksums));
     let node_findings = reports
         .values()
@@ -232,7 +232,7 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
     };
     let (mut leaders, mut voters) = (serde_json::Map::new(), serde_json::Map::new());
     let (mut lagging, mut changing) = (Vec::new(), Vec::new());
-    for replica in cluster.replicas() {
+    for replica in cluster.reports().replicas() {
         let is_current = replica.has_caught_up_once
             && replica.lag < catching_up::LAG_MIN
             && !replica.is_receiving;
@@ -272,8 +272,8 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
         "voters": voters,
         "lagging": lagging,
         "changing": changing,
-        "relayed": Vec::from_iter(cluster.health().relayed().keys().map(|node| node.0)),
-        "holds_level": cluster.holds_level(),
+        "relayed": Vec::from_iter(cluster.monitor().health().relayed().keys().map(|node| node.0)),
+        "holds_level": cluster.membership().holds_level(),
         "checksums": divergence::local_checksums(cluster),
         "findings": findings,
         "held": scheduling::held_queues(cluster),

@@ -73,7 +73,10 @@ impl PlacementWatch {
         }
         lasting.truncate(FINDINGS_PER_KIND_MAX);
         lasting.extend(findings::layout_findings(&facts));
-        let (conditions, (mode, _)) = (cluster.set_conditions(), cluster.balance_status());
+        let (conditions, (mode, _)) = (
+            cluster.reports().set_conditions(),
+            cluster.reports().balance_status(),
+        );
         let moves_queues = mode.is_none_or(|mode| mode == BalanceMode::On.name());
         let homes = cluster
             .topology()

@@ -10,7 +10,7 @@ use crate::api::balance::failover_name;
 use crate::api::queue_stats::is_held;
 use leveret_base::limits::PARTS_MAX;
 use leveret_base::{NodeId, QueueId, SetId};
-use leveret_control::{Cluster, SetState};
+use leveret_control::{Cluster, ClusterReports, SetState};
 use leveret_topology::{FailoverMode, QueueRecord, Topology};
 
 /// The number of queues examined under one hold of the topology's lock.
@@ -117,7 +117,7 @@ impl QueueScan {
         if record.is_local() || !(asks_for_parts || asks_for_failover) {
             return;
         }
-        let scheduling = cluster.queue_scheduling(topology, record);
+        let scheduling = cluster.reports().queue_scheduling(topology, record);
         let parts = scheduling.spread_limit.filter(|_| asks_for_parts);
         let parts = parts.map(|reason| UnusedOption::MaxParts { reason });
         let failover = scheduling.failover_limit.filter(|_| asks_for_failover);
@@ -159,7 +159,7 @@ pub(super) fn held_queues(cluster: &Cluster) -> Vec<u64> {
 fn full_disks(cluster: &Cluster) -> Vec<FullDisk> {
     let (load, sets) = (
         cluster.load().summary().unwrap_or_default(),
-        cluster.set_conditions(),
+        cluster.reports().set_conditions(),
     );
     let normal = sets.iter().filter(|set| set.state == SetState::Normal);
     let emptiest = normal.filter_map(|set| set.disk_used).min();
@@ -167,7 +167,7 @@ fn full_disks(cluster: &Cluster) -> Vec<FullDisk> {
     let has_writable = emptiest.is_some() || sets.iter().any(|set| set.state == SetState::DiskFull);
     let full = load.nodes.iter().filter(|(_, node)| match node.disk_alarm {
         true => has_writable,
-        false => node.disk_used > Cluster::DISK_FULL && has_room_for(node.disk_used),
+        false => node.disk_used > ClusterReports::DISK_FULL && has_room_for(node.disk_used),
     });
     cluster.topology().read(|topology| {
         let disks = full.filter_map(|(id, node)| {

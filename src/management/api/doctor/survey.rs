@@ -24,13 +24,13 @@ pub struct Survey {
 /// Queries this node, and all others that are not known to be unreachable.
 pub async fn take(api: &Arc<Api>, threshold: Duration) -> Survey {
     let cluster = &api.node.cluster;
-    let health = cluster.health();
+    let health = cluster.monitor().health();
     let (unreachable, starting, mut stalled) = (
         health.reported_unreachable(),
         health.starting(),
         health.stalled(),
     );
-    stalled.extend(cluster.is_stalled().then_some(cluster.node()));
+    stalled.extend(cluster.monitor().is_stalled().then_some(cluster.node()));
     let others = cluster.other_nodes().into_iter().map(|(node, ..)| node);
     let others: Vec<NodeId> = others
         .filter(|node| !unreachable.contains_key(node))
@@ -64,7 +64,9 @@ pub async fn take(api: &Arc<Api>, threshold: Duration) -> Survey {
     let holders = reports
         .iter()
         .filter(|(_, report)| report["holds_level"] == true);
-    let level_holders = holders.map(|(node, _)| cluster.name_of(*node)).collect();
+    let level_holders = holders
+        .map(|(node, _)| cluster.reports().name_of(*node))
+        .collect();
     let cut_links = reports.iter().flat_map(|(node, report)| {
         let relayed = report["relayed"]
             .as_array()

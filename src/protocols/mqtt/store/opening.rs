@@ -54,7 +54,7 @@ impl MqttServer {
             {
                 return Ok(shards);
             }
-            let sets = self.broker.cluster.place_in_main_zone(SHARDS_MAX);
+            let sets = self.broker.cluster.placer().place_in_main_zone(SHARDS_MAX);
             let sets = sets
                 .iter()
                 .copied()

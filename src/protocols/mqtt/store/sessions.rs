@@ -213,6 +213,7 @@ impl MqttServer {
             || self
                 .broker
                 .cluster
+                .monitor()
                 .unreachable_nodes()
                 .contains_key(&node.pipe.node))
     }

@@ -153,7 +153,13 @@ impl Consumers {
         let Some(consumer) = self.all.get_mut(&id) else {
             return true;
         };
-        if consumer.has_unsent() && !io.node.cluster.leases_valid(consumer.leases().set()) {
+        if consumer.has_unsent()
+            && !io
+                .node
+                .cluster
+                .check_ins()
+                .leases_valid(consumer.leases().set())
+        {
             return false;
         }
         let main = consumer.main();

@@ -70,7 +70,7 @@ impl GetHolder {
     /// Takes one message from the queue's lease pool.
     pub fn claim(&mut self, io: &mut ClientIo) -> PooledGet {
         let (set, queue) = (self.leases.set(), self.leases.queue());
-        if !self.has_fetched || !io.node.cluster.leases_valid(set) {
+        if !self.has_fetched || !io.node.cluster.check_ins().leases_valid(set) {
             return PooledGet::NoPool;
         }
         let pool = self.pool.refresh(&io.node.pools, &self.leases);

@@ -262,7 +262,12 @@ impl<'a> QueueCopy<'a> {
     async fn copy_backlog(&mut self) -> Result<(), MoveError> {
         let (mover, transfer, begin) = (self.mover, self.transfer, Instant::now());
         // Such a node would hold up the handover, and with it all other clients.
-        if mover.cluster.health().has_unreachable_lease_holder() {
+        if mover
+            .cluster
+            .monitor()
+            .health()
+            .has_unreachable_lease_holder()
+        {
             sleep(CHECK_INTERVAL).await;
             return Ok(());
         }
@@ -312,13 +317,13 @@ impl<'a> QueueCopy<'a> {
             self.await_distant_copy(0, DISTANT_TIMEOUT).await?;
             self.await_turn().await;
             // The queue's clients would only wait until that node's suspension has timed out.
-            let health = mover.cluster.health();
+            let health = mover.cluster.monitor().health();
             if let Some(node) = health
                 .unreachable()
                 .into_iter()
                 .find(|node| !health.failed().contains_key(node))
             {
-                return Err(MoveError::NodeBusy(mover.cluster.name_of(node)));
+                return Err(MoveError::NodeBusy(mover.cluster.reports().name_of(node)));
             }
             (next.phase, next.handover) = mover
                 .cluster
@@ -398,7 +403,10 @@ impl<'a> QueueCopy<'a> {
                 ..
             },
         ) = (self.mover, self.transfer);
-        let (nodes, failed) = (mover.cluster.records().0, mover.cluster.health().failed());
+        let (nodes, failed) = (
+            mover.cluster.records().0,
+            mover.cluster.monitor().health().failed(),
+        );
         let request = TransferRequest {
             queue,
             set: from,

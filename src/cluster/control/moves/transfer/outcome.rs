@@ -164,7 +164,10 @@ impl Mover {
         handle.push(&TransferAction::Adopt { handover }.on(queue));
         // A policy may have changed while the queue was frozen.
         let is_adopted = self
-            .command_set(owner, &self.cluster.configuration_of(&record, owner))
+            .command_set(
+                owner,
+                &self.cluster.policies().configuration_of(&record, owner),
+            )
             .await
             .is_ok();
         if phase == TransferPhase::Committed {

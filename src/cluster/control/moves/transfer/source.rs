@@ -70,7 +70,7 @@ impl Mover {
     ) -> Result<SourceReport, MoveError> {
         let (mut members, unreachable) = (
             self.cluster.members_of(set),
-            self.cluster.health().unreachable(),
+            self.cluster.monitor().health().unreachable(),
         );
         members.retain(|node| !unreachable.contains(node));
         members.sort_by_key(|node| *node != self.cluster.node());

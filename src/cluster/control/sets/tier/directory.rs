@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::PROBE_INTERVAL;
 use super::leader::TierLeader;
 use super::ownership::{OWNER, read_token};
-use crate::sets::Cluster;
+use crate::sets::services::Tiering;
 use leveret_base::SetId;
 use leveret_bucket::Bucket;
 use leveret_queue::set::tier::{ObjectId, TierAction, TierHome};
@@ -63,7 +63,8 @@ impl TierLeader {
                 bucket.delete(&[home.key(OWNER)]).await?;
             }
         }
-        let new = is_wanted.then(|| new_home(bucket, self.cluster.id_in_bucket(), self.set));
+        let new =
+            is_wanted.then(|| new_home(bucket, self.cluster.tiering().id_in_bucket(), self.set));
         if new != home {
             self.commit(TierAction::SetHome(new)).await?;
         }
@@ -90,17 +91,17 @@ impl TierLeader {
     }
 }
 
-impl Cluster {
-    pub(super) fn id_in_bucket(&self) -> u64 {
-        self.options().membership.formation.cluster
+impl Tiering<'_> {
+    pub(super) fn id_in_bucket(self) -> u64 {
+        self.cluster.options().membership.formation.cluster
     }
 
     /// Fails if this node's server has nothing of a set that has objects.
-    pub(super) async fn check_server(&self, set: SetId) -> Result<(), TierError> {
+    pub(super) async fn check_server(self, set: SetId) -> Result<(), TierError> {
         let Some(home) = self.needed_home_of(set) else {
             return Ok(());
         };
-        let bucket = self.tier().node.bucket_of(&home)?;
+        let bucket = self.cluster.tier().node.bucket_of(&home)?;
         if read_token(bucket, &home.key(OWNER)).await?.is_none()
             && bucket.list(&home.directory).await?.is_empty()
             // A replica that is behind may still know a directory that its set has left.
@@ -114,11 +115,14 @@ impl Cluster {
     }
 
     /// Handles [`PeerRequest::ReadBucket`].
-    pub(crate) async fn read_bucket(&self, set: SetId) -> PeerResponse {
+    pub(crate) async fn read_bucket(self, set: SetId) -> PeerResponse {
         let Some(home) = self.read_tier(set, |tier| tier.home().cloned()).flatten() else {
             return PeerResponse::Acknowledged;
         };
-        match async { read_token(self.tier().node.bucket_of(&home)?, &home.key(OWNER)).await }.await
+        match async {
+            read_token(self.cluster.tier().node.bucket_of(&home)?, &home.key(OWNER)).await
+        }
+        .await
         {
             Ok(token) => PeerResponse::Text(token.unwrap_or(0).to_string()),
             Err(error) => PeerResponse::Refused(error.to_string()),
@@ -126,13 +130,13 @@ impl Cluster {
     }
 
     /// Returns whether a set has left its directory, according to a majority of its members and to all that respond.
-    pub(crate) async fn has_left_bucket(&self, set: SetId) -> bool {
-        if self.tier().bucket().is_none() {
+    pub(crate) async fn has_left_bucket(self, set: SetId) -> bool {
+        if self.cluster.tier().bucket().is_none() {
             return true;
         }
-        let (members, links) = (self.members_of(set), &self.options().links);
+        let (members, links) = (self.cluster.members_of(set), &self.cluster.options().links);
         let ask = |&node| async move {
-            if node == self.node() {
+            if node == self.cluster.node() {
                 return timeout(MEMBER_TIMEOUT, self.read_bucket(set)).await.ok();
             }
             let response = links.ask(node, PeerRequest::ReadBucket(set), MEMBER_TIMEOUT);
@@ -151,10 +155,7 @@ impl Cluster {
     }
 
     /// Deletes the directories of the sets that the cluster has removed or given up.
-    pub(super) async fn delete_removed_directories(
-        &self,
-        bucket: &Bucket,
-    ) -> Result<(), TierError> {
+    pub(super) async fn delete_removed_directories(self, bucket: &Bucket) -> Result<(), TierError> {
         let directory = format!("{:016x}", self.id_in_bucket());
         let set_of = |key: &str| Some(SetId(key.split_once('-')?.0.parse().ok()?));
         let mut keys = Vec::from_iter(
@@ -164,7 +165,7 @@ impl Cluster {
                 .into_iter()
                 .map(|(key, _)| key),
         );
-        self.topology().read(|topology| {
+        self.cluster.topology().read(|topology| {
             keys.retain(|key| set_of(key).is_some_and(|set| topology.members().is_removed(set)));
         });
         let keys = Vec::from_iter(keys.iter().map(|key| format!("{directory}/{key}")));

@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::options::ClusterOptions;
 use crate::sets::Cluster;
+use crate::sets::services::Tiering;
 use leader::TierLeader;
 use leveret_api_types::tier::NodeTierStatus;
 use leveret_base::{Limit, SetId};
@@ -161,25 +162,26 @@ impl TierService {
     }
 }
 
-impl Cluster {
+impl Tiering<'_> {
     /// Declares that no other cluster needs the objects of the sets that this node leads, and describes those sets.
     ///
     /// # Errors
     /// A set cannot commit, or the bucket cannot be written.
-    pub async fn claim_objects(&self) -> Result<NodeTierStatus, TierError> {
-        let leaders = self.tier().leaders();
+    pub async fn claim_objects(self) -> Result<NodeTierStatus, TierError> {
+        let leaders = self.cluster.tier().leaders();
         futures_util::future::try_join_all(leaders.iter().map(|leader| leader.claim())).await?;
-        if let Some(bucket) = self.tier().bucket()
-            && self.topology_group().is_leader()
+        if let Some(bucket) = self.cluster.tier().bucket()
+            && self.cluster.topology_group().is_leader()
         {
             self.delete_removed_directories(bucket).await?;
         }
-        Ok(self.tier().status_of(&leaders))
+        Ok(self.cluster.tier().status_of(&leaders))
     }
 
     /// Returns `None` if this node has no running replica of the set.
-    fn read_tier<T>(&self, set: SetId, read: impl FnOnce(&TierState) -> T) -> Option<T> {
-        self.options()
+    fn read_tier<T>(self, set: SetId, read: impl FnOnce(&TierState) -> T) -> Option<T> {
+        self.cluster
+            .options()
             .hub
             .hosted(set)?
             .handle?
@@ -187,7 +189,7 @@ impl Cluster {
     }
 
     /// Returns the directory of a replica here, if it has objects in a bucket.
-    fn needed_home_of(&self, set: SetId) -> Option<TierHome> {
+    fn needed_home_of(self, set: SetId) -> Option<TierHome> {
         self.read_tier(set, |tier| {
             tier.in_bucket().next().and(tier.home()).cloned()
         })?
@@ -221,7 +223,7 @@ pub async fn run(cluster: Arc<Cluster>) {
         }
         let needed = cluster
             .sets()
-            .find_map(|(set, _)| Some(cluster.needed_home_of(set)?.location));
+            .find_map(|(set, _)| Some(cluster.tiering().needed_home_of(set)?.location));
         let has_changed = needed != *location.lock();
         if has_changed
             && record_location(

@@ -65,7 +65,7 @@ impl TierLeader {
         }
         let found = self.check_token().await?;
         if found.is_none() {
-            self.cluster.check_server(self.set).await?;
+            self.cluster.tiering().check_server(self.set).await?;
         }
         self.write_token(found).await?;
         let deleted = match (may_delete, found) {

@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{PROBE_INTERVAL, note_problem};
 use crate::sets::Cluster;
+use crate::sets::services::Tiering;
 use leveret_base::NodeId;
 use leveret_replication::peer::BucketAccess;
 use leveret_replication::tier::TierError;
@@ -16,31 +17,32 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Within this time all nodes notice an outage of the bucket, which then moves no leadership.
 const LOST_AFTER: Duration = Duration::from_secs(15);
 
-impl Cluster {
-    async fn probe_bucket(&self) -> Result<(), TierError> {
+impl Tiering<'_> {
+    async fn probe_bucket(self) -> Result<(), TierError> {
         let used = self
+            .cluster
             .sets()
             .find(|(set, _)| self.needed_home_of(*set).is_some());
         if let Some((set, _)) = used {
             self.check_server(set).await?;
         }
-        match self.tier().bucket() {
+        match self.cluster.tier().bucket() {
             Some(bucket) => Ok(bucket.probe().await?),
             None => Ok(()),
         }
     }
 
     /// Changes the members that should lead a set, the best first, if this node or one of them lacks the bucket.
-    pub(crate) fn leaders_with_bucket(&self, set: &SetRecord, leaders: Vec<NodeId>) -> Vec<NodeId> {
+    pub(crate) fn leaders_with_bucket(self, set: &SetRecord, leaders: Vec<NodeId>) -> Vec<NodeId> {
         let mut active = set.members.clone();
-        self.topology().read(|topology| {
+        self.cluster.topology().read(|topology| {
             let state_of = |node| Some(topology.members().node(node)?.state);
             active.retain(|node| state_of(*node) == Some(NodeState::Active));
         });
-        choose_leaders(self.node(), leaders, active, |node| {
-            match node == self.node() {
-                true => Some(self.tier().access()),
-                false => self.neighbours().bucket_access_of(node),
+        choose_leaders(self.cluster.node(), leaders, active, |node| {
+            match node == self.cluster.node() {
+                true => Some(self.cluster.tier().access()),
+                false => self.cluster.neighbours().bucket_access_of(node),
             }
         })
     }
@@ -77,7 +79,7 @@ fn choose_leaders(
 pub async fn probe(cluster: Arc<Cluster>) {
     let (service, mut failing_since) = (cluster.tier(), None);
     loop {
-        let error = cluster.probe_bucket().await.err();
+        let error = cluster.tiering().probe_bucket().await.err();
         failing_since = error.as_ref().and(failing_since.or(Some(Instant::now())));
         *service.access.lock() = match failing_since {
             _ if service.bucket().is_none() => BucketAccess::Lacking,

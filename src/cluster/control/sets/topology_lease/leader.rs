@@ -6,22 +6,22 @@ use tokio::time::{Instant, timeout};
 
 use super::LeaseStatus;
 use super::grants::LeaseGrants;
-use crate::sets::Cluster;
+use crate::sets::services::LeaseService;
 use leveret_base::{NodeId, PipeId};
 use leveret_replication::peer::control::{LeaseGrant, LeaseRequest, PeerResponse};
 
 /// The longest delay of a response while other nodes lack the awaited entry. The holder then asks again.
 const RESPONSE_DELAY_MAX: Duration = Duration::from_millis(200);
 
-impl Cluster {
-    pub(crate) async fn handle_lease_request(&self, request: LeaseRequest) -> PeerResponse {
+impl LeaseService<'_> {
+    pub(crate) async fn handle_lease_request(self, request: LeaseRequest) -> PeerResponse {
         let response = match request {
             LeaseRequest::Renew {
                 node,
                 applied,
                 awaited,
                 excluded,
-            } => match self.adopt_exclusions(node, excluded).await {
+            } => match self.cluster.adopt_exclusions(node, excluded).await {
                 Some(()) => self
                     .grant_lease(node, applied, awaited)
                     .await
@@ -36,7 +36,11 @@ impl Cluster {
                 .await
                 .then_some(PeerResponse::Acknowledged),
             LeaseRequest::Poll { applied } => {
-                let changed = self.topology.last_change().map_or(0, |(index, _)| index);
+                let changed = self
+                    .cluster
+                    .topology
+                    .last_change()
+                    .map_or(0, |(index, _)| index);
                 let has_missed_change = applied < changed.min(*self.lease.visible.borrow());
                 (has_missed_change || self.lease.status() == LeaseStatus::Held)
                     .then_some(PeerResponse::Acknowledged)
@@ -46,13 +50,13 @@ impl Cluster {
             .unwrap_or_else(|| PeerResponse::Refused("this node cannot grant the lease".to_owned()))
     }
 
-    fn leading_term(&self) -> Option<u64> {
-        let state = *self.topology_group.leadership().borrow();
+    fn leading_term(self) -> Option<u64> {
+        let state = *self.cluster.topology_group.leadership().borrow();
         state.leading.then_some(state.term)
     }
 
     /// Changes the leases of the term in which this node leads, and returns that term.
-    fn change_grants(&self, change: impl FnOnce(&mut LeaseGrants, Instant)) -> Option<u64> {
+    fn change_grants(self, change: impl FnOnce(&mut LeaseGrants, Instant)) -> Option<u64> {
         let mut leading_term = None;
         self.lease.grants.send_if_modified(|grants| {
             leading_term = self.leading_term();
@@ -63,9 +67,9 @@ impl Cluster {
             let end = now + self.lease.duration_with_drift();
             grants.take_if(|grants| grants.term != term);
             let inherit = || {
-                self.topology.read(|topology| {
+                self.cluster.topology.read(|topology| {
                     let ends = topology.members().nodes().map(|node| {
-                        let last_grant = self.topology.closed_at(node.id).unwrap_or(now);
+                        let last_grant = self.cluster.topology.closed_at(node.id).unwrap_or(now);
                         (node.id, last_grant + self.lease.duration_with_drift())
                     });
                     LeaseGrants::inherit(term, ends)
@@ -80,9 +84,10 @@ impl Cluster {
         leading_term
     }
 
-    async fn grant_lease(&self, node: NodeId, applied: u64, awaited: u64) -> Option<LeaseGrant> {
-        let (group, mut required) = (&self.topology_group, 0);
-        self.topology
+    async fn grant_lease(self, node: NodeId, applied: u64, awaited: u64) -> Option<LeaseGrant> {
+        let (group, mut required) = (&self.cluster.topology_group, 0);
+        self.cluster
+            .topology
             .read(|topology| topology.members().node(node).map(drop))?;
         let validity = self
             .lease
@@ -110,12 +115,12 @@ impl Cluster {
             required,
             validity,
             visible,
-            excluded: self.excluded_nodes().into_iter().collect(),
+            excluded: self.cluster.excluded_nodes().into_iter().collect(),
         })
     }
 
-    fn take_lease_back(&self, pipe: PipeId) -> Option<u64> {
-        self.topology.read(|topology| {
+    fn take_lease_back(self, pipe: PipeId) -> Option<u64> {
+        self.cluster.topology.read(|topology| {
             topology
                 .members()
                 .node(pipe.node)

@@ -14,6 +14,7 @@ use super::LeaseStatus;
 use super::service::SERVICE_TIMEOUT;
 use crate::sets::Cluster;
 use crate::sets::placement::has_quorum;
+use crate::sets::services::LeaseService;
 use leveret_base::NodeId;
 use leveret_replication::peer::control::{ControlError, LeaseRequest, PeerRequest, PeerResponse};
 
@@ -25,20 +26,20 @@ const RETURN_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Runs until the node stops.
 pub async fn run(cluster: Arc<Cluster>) {
-    tokio::join!(biased; cluster.keep_lease(), cluster.poll_without_lease());
+    tokio::join!(biased; cluster.lease_service().keep_lease(), cluster.lease_service().poll_without_lease());
 }
 
-impl Cluster {
-    fn renewal_interval(&self) -> Duration {
+impl LeaseService<'_> {
+    fn renewal_interval(self) -> Duration {
         self.lease.duration / RENEWALS_PER_LEASE
     }
 
     pub(super) async fn send_lease_request(
-        &self,
+        self,
         node: NodeId,
         request: LeaseRequest,
     ) -> Option<Result<PeerResponse, ControlError>> {
-        if node == self.node() {
+        if node == self.cluster.node() {
             return Some(Ok(self.handle_lease_request(request).await));
         }
         let limit = match request {
@@ -47,27 +48,32 @@ impl Cluster {
             LeaseRequest::ConfirmService => SERVICE_TIMEOUT,
             _ => self.lease.duration / 2,
         };
-        let (links, request) = (&self.options.links, PeerRequest::Lease(request));
+        let (links, request) = (&self.cluster.options.links, PeerRequest::Lease(request));
         Some(links.ask(node, request, limit).await)
     }
 
-    async fn keep_lease(&self) {
-        let (mut changes, mut leadership) =
-            (self.topology.changes(), self.topology_group.leadership());
+    async fn keep_lease(self) {
+        let (mut changes, mut leadership) = (
+            self.cluster.topology.changes(),
+            self.cluster.topology_group.leadership(),
+        );
         let mut closings = 0;
         loop {
             changes.mark_unchanged();
-            if !self.topology.needs_lease() {
+            if !self.cluster.topology.needs_lease() {
                 self.lease.status_changed.notify_waiters();
                 _ = changes.changed().await;
                 continue;
             }
             let declared = self.closings();
-            if declared != closings && self.topology_barrier().await.is_ok() {
+            if declared != closings && self.cluster.topology_barrier().await.is_ok() {
                 closings = declared;
             }
             let (awaited, begin) = (
-                self.topology.last_change().map_or(0, |(index, _)| index),
+                self.cluster
+                    .topology
+                    .last_change()
+                    .map_or(0, |(index, _)| index),
                 Instant::now(),
             );
             let term = leadership.borrow().term;
@@ -86,39 +92,42 @@ impl Cluster {
     }
 
     /// Returns how often the log has declared this node failed.
-    fn closings(&self) -> u64 {
-        *self.topology.closings().borrow()
+    fn closings(self) -> u64 {
+        *self.cluster.topology.closings().borrow()
     }
 
     /// Returns the last entry that is visible on all nodes, unless the renewal has failed. This node has committed a command since its
     /// first `closings`.
-    async fn renew_lease(&self, awaited: u64, closings: u64) -> Option<u64> {
-        let (group, lease) = (&self.topology_group, &self.lease);
+    async fn renew_lease(self, awaited: u64, closings: u64) -> Option<u64> {
+        let (group, lease) = (&self.cluster.topology_group, self.lease);
         group.wait_applied(awaited).await.ok()?;
         // Each change would wait for the lease of a node that cannot apply it in time.
-        (!self.is_stalled() && !self.lags(group)).then_some(())?;
+        (!self.cluster.monitor().is_stalled() && !self.cluster.monitor().lags(group))
+            .then_some(())?;
         let applied = group.applied_index();
-        self.await_policies_of_local_set().await;
+        self.cluster.policies().await_policies_of_local_set().await;
         let (sent, request) = (
             lease.begin.elapsed(),
             LeaseRequest::Renew {
-                node: self.node(),
+                node: self.cluster.node(),
                 applied,
                 awaited,
-                excluded: self.excluded_nodes().into_iter().collect(),
+                excluded: self.cluster.excluded_nodes().into_iter().collect(),
             },
         );
         let leader = group.leader()?;
         let Ok(PeerResponse::Lease(grant)) = self.send_lease_request(leader, request).await? else {
             return None;
         };
-        self.adopt_exclusions(leader, grant.excluded).await?;
+        self.cluster
+            .adopt_exclusions(leader, grant.excluded)
+            .await?;
         lease
             .visible
             .send_modify(|visible| *visible = grant.visible.max(*visible));
         group.wait_applied(grant.required).await.ok()?;
         (self.closings() == closings).then_some(())?;
-        self.await_policies_of_local_set().await;
+        self.cluster.policies().await_policies_of_local_set().await;
         lease
             .held_until
             .fetch_max((sent + grant.validity).as_millis() as u64, Ordering::AcqRel);
@@ -127,13 +136,13 @@ impl Cluster {
         Some(grant.visible)
     }
 
-    async fn poll_without_lease(&self) {
-        let (lease, mut logged) = (&self.lease, LeaseStatus::Held);
+    async fn poll_without_lease(self) {
+        let (lease, mut logged) = (self.lease, LeaseStatus::Held);
         let (mut cut_off_after, mut polled_at) = (None, Instant::now());
         loop {
             // A node that has never held a lease is still starting.
             if lease.status() != LeaseStatus::Held
-                && (lease.end() > lease.begin || self.lifecycle.is_serving())
+                && (lease.end() > lease.begin || self.cluster.lifecycle.is_serving())
             {
                 let (until, previous) = (
                     Instant::now() + lease.duration,
@@ -158,9 +167,9 @@ impl Cluster {
     }
 
     /// `cut_off_after` remembers the end of the last lease after which the topology may have had a quorum elsewhere.
-    async fn poll_peers(&self, cut_off_after: &mut Option<Instant>) -> LeaseStatus {
-        let ((nodes, sets), lease_end) = (self.records(), self.lease.end());
-        let applied = self.topology_group.applied_index();
+    async fn poll_peers(self, cut_off_after: &mut Option<Instant>) -> LeaseStatus {
+        let ((nodes, sets), lease_end) = (self.cluster.records(), self.lease.end());
+        let applied = self.cluster.topology_group.applied_index();
         let polls = nodes
             .iter()
             .map(|node| self.send_lease_request(node.id, LeaseRequest::Poll { applied }));
@@ -175,7 +184,13 @@ impl Cluster {
                 _ => {}
             }
         }
-        let voters: Vec<NodeId> = self.topology_group.members().voters.into_keys().collect();
+        let voters: Vec<NodeId> = self
+            .cluster
+            .topology_group
+            .members()
+            .voters
+            .into_keys()
+            .collect();
         if has_quorum(&voters, &without_lease) {
             *cut_off_after = Some(lease_end);
         }
@@ -195,22 +210,28 @@ impl Cluster {
 
     /// Returns the time from which the cluster may soon declare this node lost, unless it renews its lease.
     #[must_use]
-    pub fn lease_overdue_at(&self) -> Instant {
-        self.lease.end() + self.presence.validity().saturating_sub(self.lease.duration)
+    pub fn lease_overdue_at(self) -> Instant {
+        self.lease.end()
+            + self
+                .cluster
+                .presence
+                .validity()
+                .saturating_sub(self.lease.duration)
     }
 
     /// Returns the lease of a node whose tasks have stopped, so that changes need not wait for its end.
-    pub async fn return_lease(&self) {
+    pub async fn return_lease(self) {
         self.lease.held_until.store(0, Ordering::Release);
         if let Some(leader) = self
+            .cluster
             .topology_group
             .leader()
-            .filter(|_| self.topology.needs_lease())
+            .filter(|_| self.cluster.topology.needs_lease())
         {
             drop(
                 timeout(
                     RETURN_TIMEOUT,
-                    self.send_lease_request(leader, LeaseRequest::Return(self.pipe)),
+                    self.send_lease_request(leader, LeaseRequest::Return(self.cluster.pipe)),
                 )
                 .await,
             );

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::LeaseStatus;
-use crate::sets::Cluster;
 use crate::sets::placement::has_quorum;
+use crate::sets::services::LeaseService;
 use leveret_base::NodeId;
 use leveret_replication::peer::control::{LeaseRequest, PeerResponse};
 
@@ -14,16 +14,16 @@ use leveret_replication::peer::control::{LeaseRequest, PeerResponse};
 pub(super) const SERVICE_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-impl Cluster {
+impl LeaseService<'_> {
     /// Returns whether a node holds a lease, and the requests that its clients have made before the call have been applied.
-    pub(crate) async fn is_serving_clients(&self, node: NodeId) -> bool {
+    pub(crate) async fn is_serving_clients(self, node: NodeId) -> bool {
         let response = self
             .send_lease_request(node, LeaseRequest::ConfirmService)
             .await;
         matches!(response, Some(Ok(PeerResponse::Acknowledged)))
     }
 
-    pub(super) async fn confirm_service(&self) -> bool {
+    pub(super) async fn confirm_service(self) -> bool {
         let has_lease = || self.lease.status() == LeaseStatus::Held;
         has_lease()
             && timeout(SERVICE_TIMEOUT, self.await_pending_requests())
@@ -33,13 +33,16 @@ impl Cluster {
     }
 
     /// Writes no log entry. It does not wait for a broker set that has stopped.
-    async fn await_pending_requests(&self) {
-        let (sets, stopped) = (self.records().1, self.health().stopped());
+    async fn await_pending_requests(self) {
+        let (sets, stopped) = (
+            self.cluster.records().1,
+            self.cluster.monitor().health().stopped(),
+        );
         let running = sets.iter().filter(|set| has_quorum(&set.members, &stopped));
         let pipes: Vec<_> = running
-            .filter_map(|set| Some(self.table.get(set.id)?.outbox().watch_pending()))
+            .filter_map(|set| Some(self.cluster.table.get(set.id)?.outbox().watch_pending()))
             .collect();
-        let has_applied_changes = self.topology_outbox.watch_pending();
+        let has_applied_changes = self.cluster.topology_outbox.watch_pending();
         while !(has_applied_changes() && pipes.iter().all(|is_applied| is_applied())) {
             sleep(CHECK_INTERVAL).await;
         }

@@ -2,7 +2,7 @@
 //!
 //! A message is live while it is ready, leased, returned, delayed or a pending dead letter. Messages are counted per bucket of 64 entries,
 //! and a segment can be deleted once no bucket overlaps it. For the exact positions, see
-//! [`SetMachine::live_positions`](crate::set::SetMachine::live_positions).
+//! [`LiveMessages::live_positions`](crate::set::LiveMessages::live_positions).
 
 use std::collections::BTreeMap;
 

@@ -62,7 +62,7 @@ impl SetMachine {
             .sum()
     }
 
-    /// Like [`LiveMessages::live_positions`], for what each replica must keep on its disk.
+    /// Like [`live_positions`](super::LiveMessages::live_positions), for what each replica must keep on its disk.
     ///
     /// # Errors
     /// [`LiveSearchError`].
