@@ -278,8 +278,14 @@ async fn control_response(
             let control_response =
                 api::send_cluster_request(&api, peer_request, disconnected).await;
             peer::control::audit(&encoded, &control_response.encode(), &"control socket");
-            match into_result(control_response) {
-                Ok(text) => json_response(StatusCode::OK, &ClusterCommandOutput { text }),
+            let output = match control_response {
+                PeerResponse::Status(status) => Ok((String::new(), Some(status))),
+                other => into_result(other).map(|text| (text, None)),
+            };
+            match output {
+                Ok((text, status)) => {
+                    json_response(StatusCode::OK, &ClusterCommandOutput { text, status })
+                }
                 Err(reason) => error_response(StatusCode::CONFLICT, "refused", &reason),
             }
         }

@@ -155,12 +155,7 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
         node.memory.set_limit(0);
     }
     let amqp = AmqpServer::new(Arc::clone(&node), AmqpSettings::default());
-    let responder = Arc::downgrade(&node);
-    cluster.stats_service().handler(move |request| {
-        let node = responder.upgrade();
-        let answer = async move { node?.answer_peer(&request).await };
-        Box::pin(async { answer.await.unwrap_or_default() })
-    });
+    node.serve_peers();
     let mqtt = MqttServer::new(Arc::clone(&node), MqttSettings::default());
     supervisor.spawn_cancellable("MQTT sessions", Arc::clone(&mqtt).maintain_sessions());
     supervisor.spawn("lost queues", broker::watch_lost_queues(Arc::clone(&node)));

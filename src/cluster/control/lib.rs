@@ -89,20 +89,23 @@ pub use options::FailureTimeouts;
 pub use options::TierOptions;
 pub use options::UpgradeOptions;
 pub use options::{BalanceMode, BalanceOptions};
-pub use requests::status::{listed_queues_in, part_state_name, unescape_status_field};
+pub use requests::status::{listed_queues_in, part_state_name};
 pub use runners::RunnerAssignments;
 pub use sets::conditions::{QueueScheduling, SetCondition, SetState};
 pub use sets::health::ServiceProblem;
 pub use sets::keys::DecryptedAccessKey;
 pub use sets::lifecycle::{LeaveReason, Lifecycle};
 pub use sets::pause::PauseError;
+pub use sets::peer_services::{
+    BinaryEncoding, JsonEncoding, NodeResponse, PeerEncoding, PeerServices, ServiceRequest,
+    ServiceTask,
+};
 pub use sets::records::MembershipStatus;
 pub use sets::report::{MemberProgress, ReplicaReport};
 pub use sets::services::{
     CheckIns, ClusterReports, ClusterSecrets, HealthMonitor, LeaseService, OwnMembership,
     PipeFlusher, PolicyService, QueuePlacer, Tiering,
 };
-pub use sets::stats::{NodeResponse, StatsService};
 pub use sets::tier::TierService;
 pub use sets::topology_lease::{LeaseStatus, TopologyLease};
 pub use sets::{Cluster, StartError};

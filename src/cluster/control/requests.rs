@@ -7,10 +7,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::rules::UNSUPPORTED;
+use leveret_api_types::status::ClusterStatus;
+use leveret_base::Feature;
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
+use leveret_replication::peer::legacy;
 use leveret_topology::NodeState;
 
-use self::status::StatusReport;
 use crate::membership::{MemberRegistry, lone};
 use crate::moves::Mover;
 use crate::reconcile::Reconciler;
@@ -20,7 +22,6 @@ use crate::sets::Cluster;
 pub(crate) struct ControlPlane {
     cluster: Arc<Cluster>,
     members: MemberRegistry,
-    status: StatusReport,
     mover: Arc<Mover>,
     reconciler: Arc<Reconciler>,
 }
@@ -35,7 +36,6 @@ impl ControlPlane {
         let control = Arc::new(Self {
             cluster: Arc::clone(cluster),
             members: MemberRegistry::new(cluster),
-            status: StatusReport::new(cluster),
             mover: Arc::clone(mover),
             reconciler: Arc::clone(reconciler),
         });
@@ -54,6 +54,13 @@ impl ControlPlane {
             }));
     }
 
+    fn with_status(&self, status: ClusterStatus) -> PeerResponse {
+        match self.cluster.topology().has(Feature::TypedRequests) {
+            true => PeerResponse::Status(Box::new(status)),
+            false => PeerResponse::Text(legacy::status::to_lines(&status)),
+        }
+    }
+
     /// Handles a control request from a peer or an operator.
     async fn handle_request(&self, request: PeerRequest) -> PeerResponse {
         let result = match request {
@@ -68,8 +75,8 @@ impl ControlPlane {
                 address,
                 token,
             } => self.members.admit_node(name, address, token).await,
-            PeerRequest::Status => Ok(PeerResponse::Text(self.status.status().await)),
-            PeerRequest::Report => Ok(PeerResponse::Text(self.cluster.reports().report().0)),
+            PeerRequest::Status => Ok(self.with_status(status::collect(&self.cluster).await)),
+            PeerRequest::Report => Ok(self.with_status(self.cluster.reports().report())),
             PeerRequest::JoinOther { member } => Ok(self.members.join_other(member).await),
             PeerRequest::Recall { .. } => {
                 let options = self.cluster.options();
@@ -135,8 +142,19 @@ impl ControlPlane {
             PeerRequest::AwaitPolicies => Ok(PeerResponse::Sets(
                 self.cluster.policies().await_policies_here().await,
             )),
-            PeerRequest::Stats(question) => {
-                Ok(self.cluster.stats_service().handle_request(question).await)
+            PeerRequest::Service(service, request) => Ok(self
+                .cluster
+                .peer_services()
+                .answer(service, request, &[])
+                .await),
+            PeerRequest::BareService(request) => {
+                let (service, request) = legacy::services::from_request(request);
+                let prefix = legacy::services::response_prefix(service);
+                Ok(self
+                    .cluster
+                    .peer_services()
+                    .answer(service, request, prefix)
+                    .await)
             }
         };
         result.unwrap_or_else(|error| PeerResponse::Refused(error.to_string()))

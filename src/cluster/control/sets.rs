@@ -13,8 +13,8 @@ pub(crate) mod health;
 pub(crate) mod index_budget;
 pub(crate) mod keys;
 pub(crate) mod lifecycle;
-pub(crate) mod node_report;
 pub(crate) mod pause;
+pub(crate) mod peer_services;
 pub(crate) mod placement;
 pub(crate) mod policies;
 pub(crate) mod presence;
@@ -22,7 +22,6 @@ pub(crate) mod records;
 pub(crate) mod replicas;
 pub(crate) mod report;
 pub(crate) mod services;
-pub(crate) mod stats;
 pub(crate) mod stop;
 pub(crate) mod tier;
 pub(crate) mod topology_lease;
@@ -47,8 +46,8 @@ use crate::rules::UNSUPPORTED;
 
 use crate::neighbours::Neighbours;
 use crate::sets::lifecycle::Lifecycle;
+use crate::sets::peer_services::PeerServices;
 use crate::sets::presence::Presence;
-use crate::sets::stats::StatsService;
 use crate::sets::topology_lease::TopologyLease;
 use leveret_replication::outbox::{Outbox, Reroutes, SetUnavailable};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
@@ -123,7 +122,7 @@ pub struct Cluster {
     presence: Presence,
     lease: TopologyLease,
     load: LoadMonitor,
-    stats_service: StatsService,
+    peer_services: PeerServices,
     tier: crate::TierService,
     services: services::ServiceState,
 }
@@ -171,7 +170,7 @@ impl Cluster {
             completed_transfers: tokio::sync::broadcast::Sender::new(64),
             neighbours,
             presence: Presence::new(options.timeouts.leases),
-            stats_service: StatsService::default(),
+            peer_services: PeerServices::default(),
             services: services::ServiceState::new(&options),
             options,
         }
@@ -218,11 +217,11 @@ impl Cluster {
         &self.effects
     }
 
-    /// Serves this node's statistics to its peers.
+    /// The services that this node offers to its peers.
     #[must_use]
     #[inline]
-    pub fn stats_service(&self) -> &StatsService {
-        &self.stats_service
+    pub fn peer_services(&self) -> &PeerServices {
+        &self.peer_services
     }
 
     /// The reachability of the other members.

@@ -108,8 +108,10 @@ pub struct ForgetRequest {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterCommandOutput {
-    /// The cluster's response. For a status request, it has one tab-separated line per node, broker set, replica and queue.
+    /// The cluster's response.
     pub text: String,
+    /// The response to a status request.
+    pub status: Option<Box<crate::status::ClusterStatus>>,
 }
 
 /// A row of `GET /control/message_sizes`: one bucket of the histogram of published message sizes.

@@ -14,6 +14,7 @@ pub mod migration;
 pub mod rabbitmq;
 pub mod sets;
 pub mod shovels;
+pub mod status;
 #[cfg(test)]
 mod test;
 pub mod tier;

@@ -181,8 +181,8 @@ features! {
         RabbitMqPolicies,
         /// Every member uses TLS between nodes, so a node refuses connections without it.
         EncryptedPeers,
-        /// No member needs the former names of fields in the responses between nodes.
-        CurrentNames,
+        /// No member needs the former forms of the requests and responses between nodes.
+        TypedRequests,
     }
 }
 

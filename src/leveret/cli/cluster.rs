@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use leveret::base::{NodeId, SetId};
-use leveret::cluster::peer::control::{PeerRequest, RecoveryRequest, RecoveryStep, ZoneStage};
+use leveret::cluster::peer::control::{
+    PeerRequest, PeerResponse, RecoveryRequest, RecoveryStep, ZoneStage,
+};
 use leveret::config::Config;
 use leveret_api_types::control::{ClusterCommandOutput, Phase};
 
@@ -54,7 +56,10 @@ fn send(
             && reply.error().not_serving() == Some(Phase::Booting))
     {
         let output: ClusterCommandOutput = decode(&success_body(reply)?)?;
-        return Ok(operator::render(&output.text, request, json));
+        let response = output
+            .status
+            .map_or(PeerResponse::Text(output.text), PeerResponse::Status);
+        return operator::render(response, request, json);
     }
     operator::request_over_network(config, node, request, json)
 }

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use leveret::base::date_and_time;
 use leveret::cluster::peer::control::{PeerRequest, PeerResponse};
 use leveret::cluster::peer::{OwnIdentity, PeerLinks};
-use leveret::cluster::unescape_status_field;
 use leveret::config::Config;
 use leveret::node::peer_security;
+use leveret_api_types::status::ClusterStatus;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -42,11 +42,12 @@ pub fn request_over_network(
             Err(_) => Err(format!("the request to {address} timed out")),
         }
     })??;
-    match PeerResponse::decode(&response) {
-        Ok(PeerResponse::Text(text)) => Ok(render(&text, request, json)),
-        Ok(PeerResponse::Refused(reason)) => Err(reason),
-        _ => Err(format!("{address} sent an unexpected response")),
-    }
+    let response = PeerResponse::decode(&response);
+    render(
+        response.map_err(|_| format!("{address} sent an unexpected response"))?,
+        request,
+        json,
+    )
 }
 
 /// Runs `work` with connections that have the cluster's secret and certificates.
@@ -64,224 +65,129 @@ pub fn with_links<T>(config: &Config, work: impl AsyncFnOnce(PeerLinks) -> T) ->
 }
 
 /// Renders a response as text or JSON.
-#[must_use]
-pub fn render(text: &str, request: &PeerRequest, json: bool) -> String {
-    match request {
-        _ if json => format!("{}\n", as_json(text)),
-        PeerRequest::Status => table(text),
-        _ => format!("{text}\n"),
+///
+/// # Errors
+/// The response is a refusal.
+pub fn render(response: PeerResponse, request: &PeerRequest, json: bool) -> Result<String, String> {
+    match response {
+        PeerResponse::Refused(reason) => Err(reason),
+        PeerResponse::Text(text) if *request != PeerRequest::Status => Ok(format!("{text}\n")),
+        other => {
+            let status = other
+                .into_status()
+                .ok_or("the node sent an unexpected response")?;
+            Ok(if json {
+                format!("{}\n", json!(status))
+            } else {
+                tables(&status)
+            })
+        }
     }
 }
 
 /// The number of decisions in the table. JSON has all that the node remembers.
 const DECISIONS_SHOWN: usize = 20;
 
-/// The kinds of status lines, with their titles and the names of their fields in JSON.
-const SECTIONS: [(&str, &str, &[&str]); 14] = [
-    ("node", "Nodes", &["id", "name", "address", "state", "here"]),
-    ("zone", "Zones and roles", &["node", "zone", "role"]),
-    ("zoning", "Settings for zones", &["quorum", "main zone"]),
-    ("home", "Home zones of the broker sets", &["set", "zone"]),
-    (
-        "set",
-        "Broker sets",
-        &["id", "members", "leader should be", "queues"],
-    ),
-    (
-        "replica",
-        "Replicas (set 0 is the topology)",
-        &[
-            "set",
-            "node",
-            "role",
-            "term",
-            "last entry",
-            "committed",
-            "applied",
-            "group",
-        ],
-    ),
-    (
-        "snapshot",
-        "Replicas that are catching up",
-        &[
-            "set",
-            "leader",
-            "node",
-            "percent",
-            "sent bytes",
-            "remaining seconds",
-        ],
-    ),
-    (
-        "queue",
-        "Queues in more than one broker set",
-        &["vhost", "name", "parts"],
-    ),
-    (
-        "move",
-        "Moving queues",
-        &["vhost", "name", "from", "to", "copied bytes", "total bytes"],
-    ),
-    ("pin", "Pinned queues", &["vhost", "name", "parts"]),
-    ("balance", "Scheduling", &["mode", "waiting"]),
-    (
-        "load",
-        "Load of the broker sets",
-        &[
-            "set",
-            "state",
-            "utilisation",
-            "rate",
-            "commit micros",
-            "message bytes",
-            "log bytes",
-            "disk used",
-        ],
-    ),
-    (
-        "resource",
-        "Load of the nodes",
-        &["node", "cpu", "disk used", "disk headroom"],
-    ),
-    ("decision", "Recent decisions", &["time", "text"]),
+/// The parts of a status, with their titles and columns. A column is a field, and perhaps `:` and another heading.
+#[rustfmt::skip]
+const SECTIONS: [(&str, &str, &str); 14] = [
+    ("nodes", "Nodes", "id,name,address,state,here:status"),
+    ("zones", "Zones and roles", "node,zone,role"),
+    ("zoning", "Settings for zones", "quorum,main_zone"),
+    ("homes", "Home zones of the broker sets", "set,zone"),
+    ("sets", "Broker sets", "id,members,leader_should_be:preferred leader,queues"),
+    ("replicas", "Replicas (set 0 is the topology)", "set,node,role,term,last_entry,committed,applied,group:voters and learners"),
+    ("snapshots", "Replicas that are catching up", "set,leader,node,percent:done,sent_bytes:sent,remaining_seconds:remaining"),
+    ("queues", "Queues in more than one broker set", "vhost,name,parts"),
+    ("moves", "Moving queues", "vhost,name,from,to,copied_bytes:copied,total_bytes:size"),
+    ("pins", "Pinned queues", "vhost,name,parts"),
+    ("balance", "Scheduling", "mode,waiting:why it waits"),
+    ("loads", "Load of the broker sets",
+        "set,state,utilisation,rate,commit_micros:commit time,message_bytes:messages,log_bytes:log,disk_used"),
+    ("resources", "Load of the nodes", "node,cpu,disk_used,disk_headroom"),
+    ("decisions", "Recent decisions", "time:time (UTC),text:decision"),
 ];
 
-/// The fields of each line of one kind.
-fn rows<'a>(lines: &'a str, kind: &str) -> Vec<Vec<&'a str>> {
-    let rows = lines.lines().filter_map(|line| {
-        let fields = line.strip_prefix(kind)?.strip_prefix('\t')?;
-        Some(fields.split('\t').collect())
-    });
-    rows.collect()
+fn node_name(status: &ClusterStatus, id: &Value) -> String {
+    let node = status
+        .nodes
+        .iter()
+        .find(|node| *id == node.id && !node.name.is_empty());
+    node.map_or_else(|| format!("#{id}"), |node| node.name.clone())
 }
 
-/// Converts status lines to JSON, with one array of objects per kind of line and one object each for `balance` and `zoning`.
-/// Numbers and ID lists get their JSON types.
-fn as_json(lines: &str) -> Value {
-    let mut all = serde_json::Map::new();
-    for (kind, _, names) in SECTIONS {
-        let object = |row: &Vec<&str>| {
-            let fields = names.iter().zip(row);
-            let named =
-                fields.map(|(name, field)| (name.replace(' ', "_"), json_field(name, field)));
-            Value::Object(named.collect())
-        };
-        let mut list: Vec<Value> = rows(lines, kind).iter().map(object).collect();
-        match kind {
-            "balance" | "zoning" => all.insert(kind.to_owned(), list.pop().unwrap_or_default()),
-            _ => all.insert(format!("{kind}s"), Value::Array(list)),
-        };
-    }
-    Value::Object(all)
-}
-
-fn json_field(name: &str, field: &str) -> Value {
-    let number = |text: &str| text.parse::<u64>().map(Value::from);
-    match name {
-        "members" | "group" => {
-            let ids: Result<Vec<Value>, _> = field.split(',').map(number).collect();
-            ids.map_or(Value::Null, Value::Array)
+/// Returns a figure with its unit, a node's name, or a text with its control characters made visible.
+fn cell(status: &ClusterStatus, row: &Value, field: &str) -> String {
+    let value = &row[field];
+    match (field, value, value.as_u64()) {
+        // A follower would only repeat its leader's list.
+        ("group", ..) if row["role"] == "follower" => String::new(),
+        (_, Value::Array(ids), _) => {
+            Vec::from_iter(ids.iter().map(|id| node_name(status, id))).join(",")
         }
-        "name" | "vhost" | "address" | "parts" | "text" => unescape_status_field(field).into(),
-        _ if field.is_empty() => Value::Null,
-        "zone" | "main zone" => field.into(),
-        _ => number(field).unwrap_or_else(|_| field.into()),
-    }
-}
-
-/// Returns the heading of a table column, given the field's name in JSON.
-fn heading(name: &str) -> &str {
-    match name {
-        "here" => "status",
-        "leader should be" => "preferred leader",
-        "group" => "voters and learners",
-        "commit micros" => "commit time",
-        "message bytes" => "messages",
-        "log bytes" => "log",
-        "copied bytes" => "copied",
-        "total bytes" => "size",
-        "percent" => "done",
-        "sent bytes" => "sent",
-        "remaining seconds" => "remaining",
-        "time" => "time (UTC)",
-        "text" => "decision",
-        "waiting" => "why it waits",
-        _ => name,
-    }
-}
-
-/// Returns a figure with its unit, or a text with its control characters made visible.
-fn cell_text(name: &str, field: &str) -> String {
-    match (name, field.parse::<u64>()) {
-        ("utilisation" | "cpu" | "disk used" | "percent", Ok(percent)) => format!("{percent} %"),
-        ("rate", Ok(rate)) => format!("{rate}/s"),
-        ("commit micros", Ok(micros)) => format!("{:.1} ms", micros as f64 / 1e3),
-        (
-            "message bytes" | "log bytes" | "copied bytes" | "total bytes" | "sent bytes"
-            | "disk headroom",
-            Ok(bytes),
-        ) => match bytes >> 30 {
-            0 => format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)),
-            _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
-        },
-        ("remaining seconds", Ok(seconds)) => format!("{seconds} s"),
-        ("time", Ok(millis)) => date_and_time(millis / 1000),
-        ("here", _) if field == "away" => "unreachable".to_owned(),
-        ("state", _) if field == "no_quorum" => "unavailable".to_owned(),
-        ("mode", _) if field.is_empty() => "unknown".to_owned(),
-        ("waiting" | "main zone", _) if field.is_empty() => "-".to_owned(),
+        ("leader_should_be" | "leader" | "node", ..) => node_name(status, value),
+        ("utilisation" | "cpu" | "disk_used" | "percent", _, Some(percent)) => {
+            format!("{percent} %")
+        }
+        ("rate", _, Some(rate)) => format!("{rate}/s"),
+        ("commit_micros", _, Some(micros)) => format!("{:.1} ms", micros as f64 / 1e3),
+        (.., Some(bytes)) if field.ends_with("_bytes") || field == "disk_headroom" => {
+            match bytes >> 30 {
+                0 => format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)),
+                _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
+            }
+        }
+        ("remaining_seconds", _, Some(seconds)) => format!("{seconds} s"),
+        ("time", _, Some(millis)) => date_and_time(millis / 1000),
+        (.., Some(number)) => number.to_string(),
+        ("here", ..) if value == "away" => "unreachable".to_owned(),
+        ("state", ..) if value == "no_quorum" => "unavailable".to_owned(),
+        ("mode", Value::Null, _) => "unknown".to_owned(),
+        ("waiting" | "main_zone", Value::Null, _) => "-".to_owned(),
         _ => {
             let visible = |character: char| match character.is_control() {
                 true => character.escape_default().to_string(),
                 false => character.to_string(),
             };
-            unescape_status_field(field).chars().map(visible).collect()
+            value
+                .as_str()
+                .unwrap_or_default()
+                .chars()
+                .map(visible)
+                .collect()
         }
     }
 }
 
-/// Returns a row as the table shows it, with node names in place of node ids.
-fn cells(names: &[&str], row: &[&str], nodes: &[Vec<&str>]) -> Vec<String> {
-    let node_name = |id: &str| match nodes.iter().find(|node| node[0] == id).map(Vec::as_slice) {
-        Some([_, name, ..]) if !name.is_empty() => (*name).to_owned(),
-        _ => format!("#{id}"),
-    };
-    let cell = |(name, field): (&&str, &&str)| match *name {
-        // A follower would only repeat its leader's list.
-        "group" if row.get(2) == Some(&"follower") => String::new(),
-        "members" | "leader should be" | "leader" | "node" | "group" => {
-            let ids = field.split(',').filter(|id| !id.is_empty());
-            ids.map(node_name).collect::<Vec<_>>().join(",")
-        }
-        _ => cell_text(name, field),
-    };
-    names.iter().zip(row).map(cell).collect()
-}
-
-fn table(lines: &str) -> String {
-    let (mut out, nodes) = (String::new(), rows(lines, "node"));
-    for (kind, title, names) in SECTIONS {
-        let mut rows = rows(lines, kind);
-        if rows.is_empty() {
-            continue;
-        }
-        let number = |row: &Vec<&str>| row[0].parse::<u64>().unwrap_or(u64::MAX);
-        rows.sort_by_key(|row| number(row));
-        if kind == "decision" {
+fn tables(status: &ClusterStatus) -> String {
+    let (mut out, parts) = (String::new(), json!(status));
+    for (part, title, columns) in SECTIONS {
+        let columns = Vec::from_iter(
+            columns
+                .split(',')
+                .map(|column| column.split_once(':').unwrap_or((column, column))),
+        );
+        let mut rows = match &parts[part] {
+            Value::Array(rows) if !rows.is_empty() => Vec::from_iter(rows),
+            row @ Value::Object(_) => vec![row],
+            _ => continue,
+        };
+        rows.sort_by_key(|row| row[columns[0].0].as_u64());
+        if part == "decisions" {
             rows.drain(..rows.len().saturating_sub(DECISIONS_SHOWN));
         }
-        let mut rows: Vec<_> = rows.iter().map(|row| cells(names, row, &nodes)).collect();
-        rows.insert(
-            0,
-            names.iter().map(|name| heading(name).to_owned()).collect(),
-        );
-        out += &format!("{title}\n");
+        let cells =
+            |row: &Value| Vec::from_iter(columns.iter().map(|(field, _)| cell(status, row, field)));
+        let headings = Vec::from_iter(columns.iter().map(|(_, heading)| heading.replace('_', " ")));
+        let rows = Vec::from_iter([headings].into_iter().chain(rows.into_iter().map(cells)));
         let column_width = |at: usize| {
-            let column = rows.iter().filter_map(|row| row.get(at));
-            column.map(|text| text.chars().count()).max().unwrap_or(0)
+            rows.iter()
+                .map(|row| row[at].chars().count())
+                .max()
+                .unwrap_or(0)
         };
-        let widths: Vec<usize> = (0..names.len()).map(column_width).collect();
+        let widths: Vec<usize> = (0..columns.len()).map(column_width).collect();
+        out += &format!("{title}\n");
         for row in &rows {
             out += " ";
             for (field, width) in row.iter().zip(&widths) {
@@ -299,67 +205,67 @@ fn table(lines: &str) -> String {
 mod test {
     use super::*;
 
-    #[test]
-    fn a_status_is_shown_as_tables_with_aligned_columns() {
-        let lines = "replica\t1\t2\tleader\t3\t10\t10\t9\nset\t1\t1,2,3\t2\t14\nnode\t1\tn@a\ta:1\tactive\tup\n";
-        let rendered = table(lines);
-        assert!(rendered.starts_with(
-            "Nodes\n  id  name  address  state   status\n  1   n@a   a:1      active  up\n"
-        ));
-        assert!(rendered.contains("Broker sets\n") && rendered.contains("Replicas"));
-        assert!(!rendered.contains("Queues in more"));
+    fn rendered(status: Value, json: bool) -> String {
+        let response = PeerResponse::Status(serde_json::from_value(status).unwrap());
+        render(response, &PeerRequest::Status, json).unwrap()
+    }
+
+    fn words(status: Value) -> String {
+        Vec::from_iter(rendered(status, false).split_whitespace()).join(" ")
     }
 
     #[test]
-    fn an_unreachable_node_keeps_its_released_value_in_json() {
-        let lines = "node\t1\tn@a\ta:1\tactive\taway\n";
-        assert!(table(lines).contains("active  unreachable\n"));
-        assert_eq!(as_json(lines)["nodes"][0]["here"], "away");
+    fn a_status_is_shown_as_tables_with_aligned_columns() {
+        let status = json!({"nodes": [{"id": 1, "name": "n@a", "address": "a:1", "state": "active", "here": "away"}]});
+        let expected = "Nodes\n  id  name  address  state   status\n  1   n@a   a:1      active  unreachable\n\n";
+        assert_eq!(rendered(status, false), expected);
     }
 
     #[test]
     fn the_tables_name_nodes_and_number_only_those_that_have_left() {
-        let lines = "node\t1\tn@a\ta:1\tactive\tup\nnode\t2\tn@b\tb:1\tactive\tup\nset\t1\t1,2\t2\t14\n\
-                     replica\t1\t2\tleader\t3\t10\t10\t9\t1,2,3\nreplica\t1\t1\tfollower\t3\t10\t10\t9\t1,2,3\n";
-        let rendered = table(lines)
-            .split_whitespace()
-            .collect::<Vec<_>>()
-            .join(" ");
+        let replica = |node, role| json!({"set": 1, "node": node, "role": role, "term": 3, "applied": 9, "group": [1, 2, 3]});
+        let words = words(json!({
+            "nodes": [{"id": 1, "name": "n@a"}, {"id": 2, "name": "n@b"}],
+            "sets": [{"id": 1, "members": [1, 2], "leader_should_be": 2, "queues": 14}],
+            "replicas": [replica(2, "leader"), replica(1, "follower")],
+        }));
         assert!(
-            rendered.contains("preferred leader queues 1 n@a,n@b n@b 14"),
-            "{rendered}"
+            words.contains("preferred leader queues 1 n@a,n@b n@b 14"),
+            "{words}"
         );
-        let replicas = "1 n@b leader 3 10 10 9 n@a,n@b,#3 1 n@a follower 3 10 10 9";
-        assert!(rendered.ends_with(replicas), "{rendered}");
-    }
-
-    #[test]
-    fn a_status_as_json_has_typed_fields_under_the_names_of_the_columns() {
-        let lines = "replica\t1\t2\tleader\t3\t10\t10\t9\t1,2,3\nset\t1\t1,2,3\t2\t14\n\
-                     node\t1\t7\ta:1\tactive\tup\nzone\t1\t2\taccess\nqueue\t/\t12\t1 active, 2 draining\n";
-        assert_eq!(
-            as_json(lines),
-            serde_json::json!({
-                "nodes": [{"id": 1, "name": "7", "address": "a:1", "state": "active", "here": "up"}],
-                "zones": [{"node": 1, "zone": "2", "role": "access"}],
-                "sets": [{"id": 1, "members": [1, 2, 3], "leader_should_be": 2, "queues": 14}],
-                "replicas": [{"set": 1, "node": 2, "role": "leader", "term": 3, "last_entry": 10,
-                              "committed": 10, "applied": 9, "group": [1, 2, 3]}],
-                "queues": [{"vhost": "/", "name": "12", "parts": "1 active, 2 draining"}],
-                "snapshots": [], "moves": [], "pins": [], "balance": null, "loads": [], "resources": [], "decisions": [],
-                "zoning": null, "homes": [],
-            })
+        assert!(
+            words.ends_with("1 n@b leader 3 0 0 9 n@a,n@b,#3 1 n@a follower 3 0 0 9"),
+            "{words}"
         );
     }
 
     #[test]
-    fn load_has_units_in_the_table_and_a_name_keeps_its_control_characters_in_json() {
-        let lines = "balance\ton\t\nload\t1\tnormal\t71\t900\t1500\t1048576\t2147483648\t40\nload\t2\tunavailable\t\t\t\t\t\t9\n\
-                     pin\t/\ta\u{10}09b\u{10}0a\t1 active\ndecision\t86400000\tthe controller is moving\n";
-        let words = table(lines)
-            .split_whitespace()
-            .collect::<Vec<_>>()
-            .join(" ");
+    fn a_status_as_json_has_every_part() {
+        let status = json!({
+            "nodes": [{"id": 1, "name": "7", "address": "a:1", "state": "active", "here": "away"}],
+            "zones": [{"node": 1, "zone": "2", "role": "access"}],
+            "sets": [{"id": 1, "members": [1, 2, 3], "leader_should_be": 2, "queues": 14}],
+            "replicas": [{"set": 1, "node": 2, "role": "leader", "term": 3, "last_entry": 10, "committed": 10, "applied": 9,
+                          "group": [1, 2, 3], "voters": [1, 2], "settled": true}],
+            "queues": [{"vhost": "/", "name": "12", "parts": "1 active, 2 draining"}],
+            "snapshots": [], "moves": [], "pins": [], "balance": null, "loads": [], "resources": [], "decisions": [],
+            "zoning": null, "homes": [],
+        });
+        assert_eq!(rendered(status.clone(), true), format!("{status}\n"));
+    }
+
+    #[test]
+    fn figures_have_units_and_control_characters_are_visible() {
+        let words = words(json!({
+            "balance": {"mode": "on"},
+            "loads": [
+                {"set": 1, "state": "normal", "utilisation": 71, "rate": 900, "commit_micros": 1500, "message_bytes": 1 << 20,
+                 "log_bytes": 2_u64 << 30, "disk_used": 40},
+                {"set": 2, "state": "no_quorum", "disk_used": 9},
+            ],
+            "pins": [{"vhost": "/", "name": "a\tb\n", "parts": "1 active"}],
+            "decisions": [{"time": 86_400_000, "text": "the controller is moving"}],
+        }));
         for expected in [
             r"/ a\tb\n 1 active",
             "mode why it waits on -",
@@ -368,13 +274,5 @@ mod test {
         ] {
             assert!(words.contains(expected), "{words}");
         }
-        let json = as_json(lines);
-        assert_eq!(json["pins"][0]["name"], "a\tb\n");
-        assert_eq!(
-            json["balance"],
-            serde_json::json!({"mode": "on", "waiting": null})
-        );
-        assert_eq!(json["loads"][0]["commit_micros"], 1500);
-        assert_eq!(json["loads"][1].get("rate"), Some(&Value::Null));
     }
 }

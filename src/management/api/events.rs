@@ -259,10 +259,9 @@ pub async fn record_events(api: &Arc<Api>) {
 
 /// Initialises the history with the longest one that a peer has.
 async fn copy_from_peers(api: &Api) {
-    let request = NodeQuery::Events.encode();
-    let responses = api.node.cluster.request_stats(request, None).await;
+    let responses = api.node.cluster.ask_peers(&NodeQuery::Events, None).await;
     let histories = responses.into_iter().filter_map(|response| {
-        let value: Value = serde_json::from_slice(&response.answer?).ok()?;
+        let value = response.answer?;
         let events = value.as_array()?.iter().filter_map(ClusterEvent::from_json);
         Some(events.collect::<Vec<_>>())
     });

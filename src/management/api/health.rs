@@ -187,7 +187,6 @@ pub fn local_alarm_rows(api: &Api) -> Vec<Value> {
 /// Polls the other nodes for their alarms while the controller does not report them, until the node stops.
 pub async fn watch_alarms(api: &Api) {
     let node = &api.node;
-    let request = NodeQuery::Alarms.encode();
     loop {
         tokio::select! {
             () = tokio::time::sleep(ALARM_POLL_INTERVAL) => {}
@@ -196,9 +195,9 @@ pub async fn watch_alarms(api: &Api) {
         if node.cluster.load().summary().is_some() {
             continue;
         }
-        let responses = node.cluster.request_stats(request.clone(), None).await;
+        let responses = node.cluster.ask_peers(&NodeQuery::Alarms, None).await;
         let active = responses.into_iter().filter_map(|peer| {
-            let rows: Vec<Value> = serde_json::from_slice(&peer.answer?).ok()?;
+            let rows: Vec<Value> = serde_json::from_value(peer.answer?).ok()?;
             let has = |resource: &str| rows.iter().any(|row| row["resource"] == resource);
             let alarm = Alarm {
                 memory: has("memory"),

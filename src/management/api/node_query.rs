@@ -3,7 +3,8 @@
 
 use std::collections::HashMap;
 
-use bytes::Bytes;
+use leveret_control::peer::control::PeerService;
+use leveret_control::{JsonEncoding, ServiceRequest};
 use serde::{Deserialize, Serialize};
 
 use super::history::SampleRanges;
@@ -113,6 +114,7 @@ pub enum NodeQuery {
     },
     /// `threshold` is the number of seconds after which a queue counts as stalled.
     Doctor {
+        // The name that nodes of 0.5.0 use.
         #[serde(rename = "patience")]
         threshold: u64,
     },
@@ -131,6 +133,9 @@ pub enum NodeQuery {
         vhost: String,
         id: String,
     },
+    /// The request of a later release. Its response is null.
+    #[serde(other)]
+    Unknown,
 }
 
 /// A request for the keys of the connections or channels that match `filter`, or for these `rows`.
@@ -154,10 +159,10 @@ pub struct LogQuery {
     pub wait_ms: u64,
 }
 
-impl NodeQuery {
-    pub fn encode(&self) -> Bytes {
-        serde_json::to_vec(self).unwrap_or_default().into()
-    }
+impl ServiceRequest for NodeQuery {
+    const SERVICE: PeerService = PeerService::Management;
+    type Response = serde_json::Value;
+    type Encoding = JsonEncoding;
 }
 
 #[cfg(test)]
@@ -212,7 +217,7 @@ mod test {
             .chain(with_fields)
         {
             let typed: NodeQuery = serde_json::from_str(&request.to_string()).unwrap();
-            let sent: Value = serde_json::from_slice(&typed.encode()).unwrap();
+            let sent: Value = serde_json::to_value(typed).unwrap();
             for (field, value) in request.as_object().unwrap() {
                 assert_eq!(sent[field], *value, "{request}");
             }

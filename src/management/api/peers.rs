@@ -1,7 +1,7 @@
 //! Cluster-wide statistics: requests to other nodes, and this node's responses to theirs.
 //!
 //! Any node can respond for the entire cluster. [`handle_request`] answers a [`NodeQuery`],
-//! directly on this node and through `Cluster::request_stats` on the others. Paginated lists take two steps: the
+//! directly on this node and through `Cluster::ask_peers` on the others. Paginated lists take two steps: the
 //! keys of all rows, then the rows of the page.
 //!
 //! Each step times out after two seconds, and requests at most [`ROWS_PER_REQUEST`] rows at a time. A node that does not respond is listed
@@ -28,6 +28,7 @@ use super::{
     vhosts,
 };
 use leveret_base::{NodeId, QueueId, SessionId, SetId};
+use leveret_control::ServiceTask;
 use leveret_http::http_runtime::spawn_on_http_runtime;
 
 /// The maximum number of rows in one request to a node.
@@ -139,38 +140,24 @@ impl ClientKey {
     }
 }
 
-/// Registers the handler for other nodes' requests.
+/// Begins to answer the requests of other nodes.
 pub fn serve(api: &Arc<Api>) {
-    let api = Arc::downgrade(api);
-    let cluster = api
-        .upgrade()
-        .map(|api: Arc<Api>| Arc::clone(&api.node.cluster));
-    let Some(cluster) = cluster else { return };
-    cluster.stats_service().handler(move |request: Bytes| {
-        let api: Weak<Api> = Weak::clone(&api);
-        let response = spawn_on_http_runtime(async move {
-            let Some(api) = api.upgrade() else {
-                return Value::Null.to_string().into();
-            };
-            if let Some(response) = api.node.answer_peer(&request).await {
-                return response;
+    api.node.serve_peers();
+    let run = |task: ServiceTask| -> ServiceTask {
+        Box::pin(async { spawn_on_http_runtime(task).await.ok()? })
+    };
+    api.node.cluster.peer_services().serve(
+        api,
+        run,
+        async |api: Arc<Api>, mut request: NodeQuery| {
+            legacy::replace_former_names(&mut request);
+            let mut response = handle_request(&api, &request).await;
+            if !api.node.has(leveret_base::Feature::TypedRequests) {
+                legacy::add_former_names(&request, &mut response);
             }
-            // The response to the request of a later release is null.
-            let response = match serde_json::from_slice(&request) {
-                Ok(mut request) => {
-                    legacy::replace_former_names(&mut request);
-                    let mut response = handle_request(&api, &request).await;
-                    if !api.node.has(leveret_base::Feature::CurrentNames) {
-                        legacy::add_former_names(&request, &mut response);
-                    }
-                    response
-                }
-                Err(_) => Value::Null,
-            };
-            response.to_string().into()
-        });
-        Box::pin(async { response.await.unwrap_or_default() })
-    });
+            Some(response)
+        },
+    );
 }
 
 /// Handles a request for this node's data.
@@ -233,6 +220,7 @@ async fn handle_request(api: &Arc<Api>, request: &NodeQuery) -> Value {
         NodeQuery::RestartShovel { vhost, name } => api.shovels.restart(vhost, name).into(),
         NodeQuery::FederationLinks => federation::local_rows(api),
         NodeQuery::RestartFederationLink { vhost, id } => api.federation.restart(vhost, id).into(),
+        NodeQuery::Unknown => Value::Null,
     }
 }
 
@@ -243,13 +231,9 @@ pub async fn query_others(
     only: Option<&[NodeId]>,
 ) -> Vec<(NodeId, String, Value)> {
     let cluster = &context.node().cluster;
-    let results = cluster.request_stats(request.encode(), only).await;
     let mut responses = Vec::new();
-    for peer in results {
-        let response = peer
-            .answer
-            .and_then(|response| serde_json::from_slice(&response).ok());
-        match response {
+    for peer in cluster.ask_peers(request, only).await {
+        match peer.answer {
             Some(response) => responses.push((peer.node, peer.name, response)),
             None => {
                 context.unreachable_nodes.lock().insert(peer.name);

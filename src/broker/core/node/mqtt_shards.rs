@@ -6,10 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use leveret_base::coding::Stored;
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::fields;
 use leveret_base::{BrokerError, ErrorCode, PositionRun, QueueId, SetId};
-use leveret_control::{QueueUse, SetHandle, SetUnavailable};
+use leveret_control::peer::control::PeerService;
+use leveret_control::{BinaryEncoding, QueueUse, ServiceRequest, SetHandle, SetUnavailable};
 use leveret_queue::batch::{self, MessageFlags, MessageParts};
 use leveret_queue::set::mqtt::{
     MqttAction, MqttMessage, MqttQuery, MqttRetain, MqttShard, MqttView, RetainedTopic,
@@ -19,9 +19,28 @@ use leveret_runtime::Backoff;
 
 use crate::node::Broker;
 
-/// The first byte of another node's query.
-const QUERY_TAG: u8 = 2;
 const QUERY_ATTEMPTS: usize = 12;
+
+/// Reads from a shard's replica. See [`Broker::view_shard_at`].
+pub(super) struct ShardRead {
+    pub set: SetId,
+    pub shard: QueueId,
+    pub index: u64,
+    pub query: MqttQuery,
+}
+
+fields!(ShardRead {
+    set,
+    shard,
+    index,
+    query
+});
+
+impl ServiceRequest for ShardRead {
+    const SERVICE: PeerService = PeerService::ShardRead;
+    type Response = MqttView;
+    type Encoding = BinaryEncoding;
+}
 
 fn unavailable() -> BrokerError {
     BrokerError::new(
@@ -118,15 +137,13 @@ impl ShardAccess {
             if let Some(view) = self.node.view_shard_at(set, self.shard, self.index, query) {
                 return Ok(view);
             }
-            let mut request = vec![QUERY_TAG];
-            [set.0.into(), self.shard.0, self.index]
-                .into_iter()
-                .for_each(|number| request.put_varint(number));
-            request.extend(query.to_bytes());
-            let answer = Box::pin(self.node.ask_member(set, attempt, request.into())).await;
-            if let Some(view) = answer
-                .and_then(|answer| MqttView::from_bytes(answer.strip_prefix(&[QUERY_TAG])?).ok())
-            {
+            let read = ShardRead {
+                set,
+                shard: self.shard,
+                index: self.index,
+                query: query.clone(),
+            };
+            if let Some(view) = Box::pin(self.node.ask_member(set, attempt, &read)).await {
                 return Ok(view);
             }
             backoff.sleep().await;
@@ -243,21 +260,5 @@ impl Broker {
                 .view()
                 .view_mqtt_shard(shard, query)
         })?
-    }
-
-    /// Returns the answer to another node's query, or `None` if the request is not one. The answer is empty if this node cannot help.
-    pub(super) fn answer_mqtt_query(&self, request: &[u8]) -> Option<Bytes> {
-        let reader = &mut Reader::new(request.strip_prefix(&[QUERY_TAG])?);
-        let set = SetId(reader.varint().ok()?.try_into().ok()?);
-        let view = self.view_shard_at(
-            set,
-            QueueId(reader.varint().ok()?),
-            reader.varint().ok()?,
-            &MqttQuery::from_bytes(reader.rest()).ok()?,
-        );
-        Some(
-            view.map(|view| [&[QUERY_TAG], &view.to_bytes()[..]].concat().into())
-                .unwrap_or_default(),
-        )
     }
 }

@@ -1,87 +1,99 @@
 //! The core's requests to other nodes, and this node's responses to theirs.
-//!
-//! They share one RPC with the management API's requests. Nodes of different releases exchange them, so their JSON must not change.
 
+use std::convert::identity;
 use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use leveret_base::{BrokerError, ErrorCause, NodeId, QueueId, SessionId, SetId};
+use leveret_control::peer::control::PeerService;
+use leveret_control::{JsonEncoding, ServiceRequest};
 
 use crate::node::Broker;
+use crate::node::mqtt_shards::ShardRead;
+use crate::node::stream_access::{StreamAddress, StreamRead};
+use crate::node::turns::ActivityQuery;
 
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(tag = "what")]
-pub(super) enum CoreQuery {
-    /// Asks whether a consumer is active.
-    #[serde(rename = "consumer activity")]
-    Activity(super::turns::ActivityQuery),
-    /// Asks for the host and the port at which stream clients reach the node.
-    #[serde(rename = "stream address")]
-    StreamAddress { tls: bool },
-    /// Stores the result of a receive, in base64, for a client that retries it on another node.
-    #[serde(rename = "attempt")]
-    Attempt {
-        queue: u64,
-        name: String,
-        given: String,
-    },
-    /// Closes an MQTT client's connection, whose session another has taken over.
-    #[serde(rename = "close client")]
-    CloseClient { session: u64, reason: String },
+/// Closes an MQTT client's connection, whose session another has taken over.
+#[derive(Serialize, Deserialize)]
+struct CloseClient {
+    session: u64,
+    reason: String,
 }
 
-impl CoreQuery {
-    pub(super) fn encode(&self) -> Bytes {
-        serde_json::to_vec(self).unwrap_or_default().into()
-    }
+impl ServiceRequest for CloseClient {
+    const SERVICE: PeerService = PeerService::CloseClient;
+    type Response = bool;
+    type Encoding = JsonEncoding;
+}
+
+/// Stores the result of a receive, in base64, for a client that retries it on another node.
+#[derive(Serialize, Deserialize)]
+struct ReceiveAttempt {
+    queue: u64,
+    name: String,
+    given: String,
+}
+
+impl ServiceRequest for ReceiveAttempt {
+    const SERVICE: PeerService = PeerService::ReceiveAttempt;
+    type Response = ();
+    type Encoding = JsonEncoding;
 }
 
 impl Broker {
-    /// Returns the response to another node's request, or `None` if the request is not for the core.
-    pub async fn answer_peer(&self, request: &[u8]) -> Option<Bytes> {
-        if let Some(view) = self.answer_stream_query(request).await {
-            return Some(view);
-        }
-        if let Some(view) = self.answer_mqtt_query(request) {
-            return Some(view);
-        }
-        match serde_json::from_slice(request).ok()? {
-            CoreQuery::Activity(query) => serde_json::to_vec(&self.own_activity(query).await)
-                .ok()
-                .map(Bytes::from),
-            CoreQuery::StreamAddress { tls } => serde_json::to_vec(
-                &self.stream_addresses.lock()[usize::from(tls)]
-                    .as_ref()
-                    .filter(|_| !self.is_suspended()),
-            )
-            .ok()
-            .map(Bytes::from),
-            CoreQuery::CloseClient { session, reason } => {
-                self.close_own_client(SessionId(session), &reason);
-                Some(Bytes::from_static(b"true"))
-            }
-            CoreQuery::Attempt { queue, name, given } => {
-                self.attempts.insert_from_peer(
-                    QueueId(queue),
-                    &name,
-                    &STANDARD.decode(given).ok()?,
-                );
-                Some(Bytes::from_static(b"null"))
-            }
-        }
+    /// Begins to answer the requests of other nodes.
+    pub fn serve_peers(self: &Arc<Self>) {
+        let services = self.cluster.peer_services();
+        services.serve(
+            self,
+            identity,
+            async |node: Arc<Self>, query: ActivityQuery| node.own_activity(query).await,
+        );
+        services.serve(self, identity, async |node: Arc<Self>, read: StreamRead| {
+            node.view_own_replica(read.set, &read.query, read.waits)
+                .await?
+        });
+        services.serve(
+            self,
+            identity,
+            async |node: Arc<Self>, StreamAddress { tls }| {
+                let address = node.stream_addresses.lock()[usize::from(tls)].clone();
+                address.filter(|_| !node.is_suspended())
+            },
+        );
+        services.serve(self, identity, async |node: Arc<Self>, read: ShardRead| {
+            node.view_shard_at(read.set, read.shard, read.index, &read.query)
+        });
+        services.serve(
+            self,
+            identity,
+            async |node: Arc<Self>, close: CloseClient| {
+                node.close_own_client(SessionId(close.session), &close.reason);
+                Some(true)
+            },
+        );
+        services.serve(
+            self,
+            identity,
+            async |node: Arc<Self>, attempt: ReceiveAttempt| {
+                let given = STANDARD.decode(attempt.given).ok()?;
+                node.attempts
+                    .insert_from_peer(QueueId(attempt.queue), &attempt.name, &given);
+                Some(())
+            },
+        );
     }
 
     /// Sends a request to another member of a broker set, which `attempt` selects among the reachable ones.
-    pub(super) async fn ask_member(
+    pub(super) async fn ask_member<R: ServiceRequest>(
         &self,
         set: SetId,
         attempt: usize,
-        request: Bytes,
-    ) -> Option<Bytes> {
+        request: &R,
+    ) -> Option<R::Response> {
         let mut members = self.topology().read(|topology| {
             let owner = || {
                 topology
@@ -102,12 +114,13 @@ impl Broker {
             .await
     }
 
-    pub(super) async fn ask_node(&self, node: NodeId, request: Bytes) -> Option<Bytes> {
-        self.cluster
-            .request_stats(request, Some(&[node]))
-            .await
-            .pop()?
-            .answer
+    pub(super) async fn ask_node<R: ServiceRequest>(
+        &self,
+        node: NodeId,
+        request: &R,
+    ) -> Option<R::Response> {
+        let mut responses = self.cluster.ask_peers(request, Some(&[node])).await;
+        responses.pop()?.answer
     }
 
     fn close_own_client(&self, session: SessionId, reason: &str) {
@@ -127,13 +140,11 @@ impl Broker {
             self.close_own_client(session, reason);
             return true;
         }
-        let request = CoreQuery::CloseClient {
+        let request = CloseClient {
             session: session.0,
             reason: reason.to_owned(),
         };
-        self.ask_node(node, request.encode())
-            .await
-            .is_some_and(|answer| answer == "true")
+        self.ask_node(node, &request).await == Some(true)
     }
 
     /// Sends the encoded result of a receive to the other nodes, in the background.
@@ -141,32 +152,14 @@ impl Broker {
         if self.cluster.other_nodes().is_empty() {
             return;
         }
-        let request = CoreQuery::Attempt {
+        let request = ReceiveAttempt {
             queue: queue.0,
             name: attempt.to_owned(),
             given: STANDARD.encode(received),
         };
         let node = Arc::clone(self);
         self.supervisor.spawn_cancellable("attempt", async move {
-            node.cluster.request_stats(request.encode(), None).await;
+            node.cluster.ask_peers(&request, None).await;
         });
-    }
-}
-
-#[cfg(test)]
-mod test {
-    use super::*;
-
-    #[test]
-    fn requests_have_the_released_encoding() {
-        for text in [
-            r#"{"what":"close client","session":7,"reason":"x"}"#,
-            r#"{"what":"attempt","queue":1,"name":"a","given":"AA=="}"#,
-        ] {
-            assert_eq!(
-                serde_json::from_str::<CoreQuery>(text).unwrap().encode(),
-                text
-            );
-        }
     }
 }

@@ -2,26 +2,50 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use leveret_base::coding::Stored;
-use leveret_base::coding::{Reader, Writer};
+use leveret_base::fields;
 use leveret_base::{BrokerError, NodeId, SetId};
-use leveret_control::PendingReply;
+use leveret_control::peer::control::PeerService;
+use leveret_control::{BinaryEncoding, JsonEncoding, PendingReply, ServiceRequest};
 use leveret_queue::set::{Command, Reply, StreamQuery, StreamView, TrackingAction};
 use leveret_topology::QueueRecord;
 
 use crate::node::Broker;
-
-/// The first byte of another node's query. The other requests on that connection are JSON.
-const QUERY_TAG: u8 = 1;
 
 /// The longest wait for new messages. A reader then asks again, and so notices a resumed stream or a better replica.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Reads from a stream's replica. See [`Broker::view_own_replica`].
+pub(super) struct StreamRead {
+    pub set: SetId,
+    pub waits: bool,
+    pub query: StreamQuery,
+}
+
+fields!(StreamRead { set, waits, query });
+
+impl ServiceRequest for StreamRead {
+    const SERVICE: PeerService = PeerService::StreamRead;
+    type Response = StreamView;
+    type Encoding = BinaryEncoding;
+}
+
+/// Asks for the host and the port at which stream clients reach a node.
+#[derive(Serialize, Deserialize)]
+pub(super) struct StreamAddress {
+    pub tls: bool,
+}
+
+impl ServiceRequest for StreamAddress {
+    const SERVICE: PeerService = PeerService::StreamAddress;
+    type Response = (String, u16);
+    type Encoding = JsonEncoding;
+}
 
 /// The result of [`Broker::track_stream`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,18 +87,15 @@ impl Broker {
         {
             return None;
         }
-        let request = crate::node::peers::CoreQuery::StreamAddress { tls }.encode();
-        serde_json::from_slice(
-            &timeout(ADDRESS_TIMEOUT, self.ask_node(node, request))
-                .await
-                .ok()??,
-        )
-        .ok()
+        let request = StreamAddress { tls };
+        timeout(ADDRESS_TIMEOUT, self.ask_node(node, &request))
+            .await
+            .ok()?
     }
 
     /// Answers from this node's replica. With `waits`, a read without messages is repeated once when some arrive. Returns `None`
     /// if this node has no replica, or cannot read its index.
-    async fn view_own_replica(
+    pub(super) async fn view_own_replica(
         &self,
         set: SetId,
         query: &StreamQuery,
@@ -93,20 +114,6 @@ impl Broker {
         handle.with(|replica| replica.machine().view().view_stream(query).ok())?
     }
 
-    /// Returns the answer to another node's query, or `None` if the request is not one. The answer is empty if this node cannot help.
-    pub(super) async fn answer_stream_query(&self, request: &[u8]) -> Option<Bytes> {
-        let reader = &mut Reader::new(request.strip_prefix(&[QUERY_TAG])?);
-        let (set, waits) = (
-            SetId(reader.varint().ok()?.try_into().ok()?),
-            reader.flag().ok()?,
-        );
-        let view = self
-            .view_own_replica(set, &StreamQuery::from_bytes(reader.rest()).ok()?, waits)
-            .await
-            .flatten();
-        Some(view.map(|view| view.to_bytes().into()).unwrap_or_default())
-    }
-
     /// Makes one attempt to answer a query. If this node has no replica, `attempt` selects the member that is asked.
     pub(crate) async fn try_view_stream(
         &self,
@@ -118,11 +125,9 @@ impl Broker {
         if let Some(view) = self.view_own_replica(set, query, waits).await {
             return view;
         }
-        let mut request = vec![QUERY_TAG];
-        request.put_varint(set.0.into());
-        request.put_flag(waits);
-        query.put(&mut request);
-        StreamView::from_bytes(&self.ask_member(set, attempt, request.into()).await?).ok()
+        let query = query.clone();
+        self.ask_member(set, attempt, &StreamRead { set, waits, query })
+            .await
     }
 
     /// Answers a query from a replica, which may lag slightly. Returns `None` if a few attempts have found none that knows the stream.

@@ -6,10 +6,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use leveret_base::{ConsumerId, QueueId, SessionId};
+use leveret_control::peer::control::PeerService;
+use leveret_control::{JsonEncoding, ServiceRequest};
 use leveret_queue::set::turn_signal;
 
 use crate::node::Broker;
-use crate::node::peers::CoreQuery;
 
 /// The longest wait for a change. It is shorter than another node's wait for the response.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -21,6 +22,12 @@ pub(super) struct ActivityQuery {
     consumer: u64,
     session: u64,
     known: Option<bool>,
+}
+
+impl ServiceRequest for ActivityQuery {
+    const SERVICE: PeerService = PeerService::ConsumerActivity;
+    type Response = bool;
+    type Encoding = JsonEncoding;
 }
 
 impl Broker {
@@ -76,18 +83,7 @@ impl Broker {
             session: session.0,
             known,
         };
-        let ask = async {
-            serde_json::from_slice(
-                &self
-                    .ask_member(
-                        self.active_set_of(queue)?,
-                        0,
-                        CoreQuery::Activity(query).encode(),
-                    )
-                    .await?,
-            )
-            .ok()
-        };
+        let ask = async { self.ask_member(self.active_set_of(queue)?, 0, &query).await };
         let found = match self.own_activity(query).await {
             None => ask.await,
             own => own,

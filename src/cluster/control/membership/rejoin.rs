@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 use crate::membership::MemberRegistry;
 use crate::sets::lifecycle::{LeaveReason, PendingJoin};
-use crate::sets::node_report::NodeReport;
 use crate::sets::records::MembershipStatus;
+use crate::sets::report::topology_replica;
 use crate::sets::services::OwnMembership;
 use leveret_base::SetId;
 use leveret_log::directory;
@@ -221,25 +221,15 @@ async fn lack_quorum(links: &PeerLinks, addresses: &[String]) -> bool {
         .iter()
         .map(|address| links.ask(address, PeerRequest::Report, RESPONSE_TIMEOUT));
     let reports = futures_util::future::join_all(reports).await.into_iter();
-    let replicas = reports.filter_map(|report| match report {
-        Ok(PeerResponse::Text(text)) => NodeReport(text)
-            .replicas()
-            .into_iter()
-            .find(|replica| replica.set == SetId::TOPOLOGY),
-        _ => None,
-    });
-    let replicas = Vec::from_iter(replicas);
+    let replicas =
+        Vec::from_iter(reports.filter_map(|report| topology_replica(report.ok()?.into_status()?)));
     let newest = replicas.iter().max_by_key(|replica| replica.applied);
-    newest
-        .and_then(|replica| replica.voters.as_ref())
-        .is_some_and(|(voters, _)| {
-            replicas
-                .iter()
-                .filter(|replica| voters.contains(&replica.node))
-                .count()
-                * 2
-                <= voters.len()
-        })
+    newest.is_some_and(|newest| {
+        let responding = replicas
+            .iter()
+            .filter(|replica| newest.voters.contains(&replica.node));
+        2 * responding.count() <= newest.voters.len()
+    })
 }
 
 /// Asks the other members to remove a node that is not running, and waits until a majority of them no longer lists it. `links` must have no

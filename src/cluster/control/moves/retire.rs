@@ -11,7 +11,7 @@ use super::QueueSnapshot;
 use crate::moves::Mover;
 use crate::rules::MoveError;
 use crate::sets::deletion::remove_record;
-use crate::sets::node_report::NodeReport;
+use crate::sets::report::topology_replica;
 use leveret_base::{HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply};
 use leveret_replication::peer::control::{PeerRequest, PeerResponse};
@@ -23,8 +23,6 @@ const DRAIN_MIN: Duration = Duration::from_secs(2);
 /// The broker set's own leader removes a partition that has been empty for this long, because the topology's leader may run an older
 /// release.
 const EMPTY_MAX: Duration = Duration::from_secs(30);
-/// A node that does not respond within this time is asked again at the next check.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The progress of one draining partition.
 pub(super) struct Drain {
@@ -237,12 +235,13 @@ impl Mover {
             others.map(|node| node.id).collect()
         });
         let requests = nodes.into_iter().map(|node| async move {
-            let links = &self.cluster.options().links;
-            let index = match links.ask(node, PeerRequest::Report, REPORT_TIMEOUT).await {
-                Ok(PeerResponse::Text(report)) => NodeReport(report).applied_index(SetId::TOPOLOGY),
-                _ => None,
-            };
-            (node, index.unwrap_or(0))
+            let report = self.cluster.reports().report_of(node).await;
+            (
+                node,
+                report
+                    .and_then(topology_replica)
+                    .map_or(0, |replica| replica.applied),
+            )
         });
         futures_util::future::join_all(requests).await
     }

@@ -8,12 +8,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::planner::GroupStatus;
-use crate::sets::node_report::{NodeReport, ReportedReplica};
 use crate::sets::services::ClusterReports;
+use leveret_api_types::status::{ClusterStatus, ReplicaStatus, SnapshotStatus};
 use leveret_base::{NodeId, SetId};
 use leveret_raft::{Group, TransferProgress};
-use leveret_replication::peer::control::{PeerRequest, PeerResponse};
-use leveret_topology::SetRecord;
+use leveret_replication::peer::control::PeerRequest;
 
 use crate::sets::Cluster;
 
@@ -110,39 +109,79 @@ impl ReplicaReport {
     }
 }
 
+/// Returns the report that a node sends about these replicas.
+fn report_of_replicas(
+    node: NodeId,
+    replicas: impl IntoIterator<Item = ReplicaReport>,
+) -> ClusterStatus {
+    let mut report = ClusterStatus::default();
+    for one in replicas {
+        let role = match (one.leading, one.leader) {
+            (true, _) => "leader",
+            (false, Some(_)) => "follower",
+            (false, None) => "no leader",
+        };
+        report.replicas.push(ReplicaStatus {
+            set: one.set.0,
+            node: node.0,
+            role: role.into(),
+            term: one.term,
+            last_entry: one.last,
+            committed: one.committed,
+            applied: one.applied,
+            group: one
+                .voters
+                .iter()
+                .chain(&one.learners)
+                .map(|id| id.0)
+                .collect(),
+            voters: one.voters.iter().map(|id| id.0).collect(),
+            settled: one.members_settled,
+        });
+        report
+            .snapshots
+            .extend(one.transfers.iter().map(|(to, sent)| SnapshotStatus {
+                set: one.set.0,
+                leader: node.0,
+                node: to.0,
+                percent: sent.percent,
+                sent_bytes: sent.sent_bytes,
+                remaining_seconds: sent.remaining.map(|remaining| remaining.as_secs()),
+            }));
+    }
+    report
+}
+
+/// Returns the topology's replica in a node's report.
+pub(crate) fn topology_replica(report: ClusterStatus) -> Option<ReplicaStatus> {
+    let mut replicas = report.replicas.into_iter();
+    replicas.find(|replica| SetId(replica.set) == SetId::TOPOLOGY)
+}
+
 /// Combines the reports of several nodes into one status for each group.
-fn combine(reports: &[NodeReport], sets: &[SetRecord]) -> BTreeMap<SetId, GroupStatus> {
+fn combine(reports: &[ClusterStatus]) -> BTreeMap<SetId, GroupStatus> {
     let mut groups: BTreeMap<SetId, (u64, GroupStatus)> = BTreeMap::new();
-    for replica in reports.iter().flat_map(NodeReport::replicas) {
-        let (set, term, status) = (replica.set, replica.term, status_of(replica, sets));
-        let (known_term, known) = groups.entry(set).or_default();
-        if status.has_leader && term >= *known_term {
-            (*known_term, *known) = (term, status);
+    for replica in reports.iter().flat_map(|report| &report.replicas) {
+        let (term, known) = groups.entry(SetId(replica.set)).or_default();
+        let voters = replica.voters.iter().copied().map(NodeId);
+        if replica.role == "leader" && replica.term >= *term {
+            let learners = replica
+                .group
+                .iter()
+                .filter(|id| !replica.voters.contains(id));
+            *term = replica.term;
+            *known = GroupStatus {
+                has_leader: true,
+                committed: replica.settled,
+                learners: learners.copied().map(NodeId).collect(),
+                voters: voters.collect(),
+            };
         } else if !known.has_leader {
-            known.voters.extend(status.voters);
+            known.voters.extend(voters);
         }
     }
     let groups = groups.into_iter();
     groups.map(|(set, (_, status))| (set, status)).collect()
-}
-
-/// Returns one replica's view of its group.
-fn status_of(replica: ReportedReplica, sets: &[SetRecord]) -> GroupStatus {
-    let (voters, committed) = replica.voters.unwrap_or_else(|| {
-        let record = sets.iter().find(|record| record.id == replica.set);
-        let count = record.map_or(usize::MAX, |record| record.members.len());
-        (replica.members.iter().copied().take(count).collect(), true)
-    });
-    GroupStatus {
-        has_leader: replica.is_leader,
-        committed,
-        learners: replica
-            .members
-            .into_iter()
-            .filter(|id| !voters.contains(id))
-            .collect(),
-        voters: voters.into_iter().collect(),
-    }
 }
 
 impl<'a> ClusterReports<'a> {
@@ -154,28 +193,26 @@ impl<'a> ClusterReports<'a> {
     }
 
     /// Returns a node's report, or `None` if the node does not send it in time.
-    pub(crate) async fn report_of(self, node: NodeId) -> Option<NodeReport> {
+    pub(crate) async fn report_of(self, node: NodeId) -> Option<ClusterStatus> {
         if node == self.cluster.pipe.node {
             return Some(self.report());
         }
         let links = &self.cluster.options.links;
 
-        match links.ask(node, PeerRequest::Report, REPORT_TIMEOUT).await {
-            Ok(PeerResponse::Text(report)) => Some(NodeReport(report)),
-            _ => None,
-        }
+        let response = links.ask(node, PeerRequest::Report, REPORT_TIMEOUT).await;
+        response.ok()?.into_status()
     }
 
     /// Requests the status of their groups from all nodes that are not known to be unreachable.
     pub(crate) async fn group_statuses(self) -> BTreeMap<SetId, GroupStatus> {
-        let ((nodes, sets), unreachable) = (
-            self.cluster.records(),
+        let (nodes, unreachable) = (
+            self.cluster.records().0,
             self.cluster.monitor().health().unreachable(),
         );
         let reachable = nodes.iter().filter(|node| !unreachable.contains(&node.id));
         let reports = futures_util::future::join_all(reachable.map(|node| self.report_of(node.id)));
         let reports: Vec<_> = reports.await.into_iter().flatten().collect();
-        combine(&reports, &sets)
+        combine(&reports)
     }
 
     /// Returns a node's name for a message, or its id if it has no name.
@@ -200,8 +237,8 @@ impl<'a> ClusterReports<'a> {
     }
 
     /// Describes this node's replicas.
-    pub(crate) fn report(self) -> NodeReport {
-        NodeReport::new(self.cluster.pipe.node, self.replicas())
+    pub(crate) fn report(self) -> ClusterStatus {
+        report_of_replicas(self.cluster.pipe.node, self.replicas())
     }
 }
 
@@ -217,6 +254,7 @@ impl Cluster {
 #[cfg(test)]
 mod test {
     use super::*;
+    use leveret_topology::SetRecord;
 
     fn record() -> SetRecord {
         SetRecord {
@@ -228,7 +266,7 @@ mod test {
         }
     }
 
-    fn report(leading: bool, term: u64, voters: [u64; 3], learner: u64) -> NodeReport {
+    fn report(leading: bool, term: u64, voters: [u64; 3], learner: u64) -> ClusterStatus {
         let replica = ReplicaReport {
             set: SetId(1),
             leading,
@@ -249,11 +287,11 @@ mod test {
             is_receiving: false,
             transfers: BTreeMap::new(),
         };
-        NodeReport::new(NodeId(1), [replica])
+        report_of_replicas(NodeId(1), [replica])
     }
 
-    fn status(reports: &[NodeReport]) -> GroupStatus {
-        combine(reports, &[record()]).remove(&SetId(1)).unwrap()
+    fn status(reports: &[ClusterStatus]) -> GroupStatus {
+        combine(reports).remove(&SetId(1)).unwrap()
     }
 
     #[test]
@@ -279,16 +317,5 @@ mod test {
         ]);
         assert!(!status.has_leader && !status.matches(&record()));
         assert_eq!(status.voters, [1, 2, 3, 4].map(NodeId).into());
-    }
-
-    #[test]
-    fn the_report_of_an_earlier_release_shows_whether_a_change_is_complete() {
-        let old = |group| {
-            status(&[NodeReport(format!(
-                "replica\t1\t2\tleader\t3\t10\t10\t9\t{group}\n"
-            ))])
-        };
-        assert!(!old("1,2,3,4").matches(&record()));
-        assert!(old("1,2,4,3").matches(&record()));
     }
 }

@@ -17,6 +17,7 @@ pub use self::release::ReleaseRequest;
 pub use self::transfer::{SourceReport, TransferCall, TransferRequest};
 use super::{BucketAccess, NodeCondition, NodeIdentity};
 use crate::load_report::{ClusterLoad, Decision, LoadReport};
+use leveret_api_types::status::ClusterStatus;
 use leveret_base::coding::{
     CodecError, Fixed, Format, List, Maybe, Nested, Plain, Reader, Stored, Trailing,
 };
@@ -58,7 +59,7 @@ pub enum PeerRequest {
     },
     /// Asks a lone node how much it has to lose. Releases before 0.6.0 reject this request.
     Usage,
-    /// Requests the cluster's status, as lines of tab-separated fields. See `leveret_control::requests`.
+    /// Requests the cluster's status. See [`PeerResponse::into_status`].
     Status,
     /// Requests this node's part of the `Status` response.
     Report,
@@ -133,8 +134,23 @@ pub enum PeerRequest {
     },
     /// A node's periodic load report to the controller. See `leveret_control::load`.
     Load(Box<LoadReport>),
-    /// Requests this node's statistics. The payload is opaque to this layer.
-    Stats(Bytes),
+    /// A request to a service above this layer. See `leveret_control::ServiceRequest`.
+    Service(PeerService, Bytes),
+    /// The same, in the [form of release 0.5.0](super::legacy::services).
+    BareService(Bytes),
+}
+
+/// The services of a node. Each has one type of request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "each is described at its request")]
+pub enum PeerService {
+    Management,
+    StreamRead,
+    StreamAddress,
+    ShardRead,
+    ConsumerActivity,
+    ReceiveAttempt,
+    CloseClient,
 }
 
 /// The response to a [`PeerRequest`].
@@ -184,8 +200,10 @@ pub enum PeerResponse {
     Refused(String),
     /// The response to `Load`: the controller's summary, and the decisions that the sender does not know yet.
     Load(Box<ClusterLoad>, Vec<Decision>),
-    /// The response to `Stats`.
-    Stats(Bytes),
+    /// The response of a service.
+    Service(Bytes),
+    /// The response to `Status` and `Report`.
+    Status(Box<ClusterStatus>),
 }
 
 /// How much a lone node has to lose by joining another cluster, in ascending order.
@@ -204,7 +222,10 @@ pub enum NodeUsage {
 }
 
 variants!(NodeUsage { 0 => Unused, 1 => Apart, 2 => Definitions, 3 => Queues(count), 4 => Messages(count) });
-// Earlier releases have used the tags 20 and 48.
+variants!(PeerService {
+    0 => Management, 1 => StreamRead, 2 => StreamAddress, 3 => ShardRead, 4 => ConsumerActivity, 5 => ReceiveAttempt, 6 => CloseClient,
+});
+// The tags 20 and 48 are reserved.
 variants!(PeerRequest {
     1 => Hello,
     2 => Join { name, address, token as Fixed },
@@ -221,7 +242,8 @@ variants!(PeerRequest {
     13 => HoldsLevel,
     14 => Recall { name, token as Fixed, member },
     15 => Usage,
-    32 => Stats(request),
+    32 => BareService(request),
+    33 => Service(service, request),
     40 => Flush { set as Fixed },
     41 => AwaitPolicies,
     42 => Lease(request),
@@ -243,7 +265,8 @@ variants!(PeerResponse {
     7 => LastSeen { incarnation, held as List<(Fixed, Plain)> },
     8 => Condition(condition),
     9 => Usage(usage),
-    32 => Stats(stats),
+    10 => Status(status as AsJson),
+    32 => Service(response),
     41 => Sets(sets as List<Fixed>),
     42 => Lease(grant),
     43 => Survey(survey),
@@ -259,6 +282,18 @@ fields!(NodeCondition {
 });
 variants!(BucketAccess { 0 => Unknown, 1 => Working, 2 => Lacking });
 fields!(NodeIdentity { node, name, incarnation, announced, stopping, reached as IfPresent });
+
+struct AsJson;
+
+impl Format<Box<ClusterStatus>> for AsJson {
+    fn put(status: &Box<ClusterStatus>, out: &mut Vec<u8>) {
+        serde_json::to_string(status).unwrap_or_default().put(out);
+    }
+
+    fn get(from: &mut Reader<'_>) -> Result<Box<ClusterStatus>, CodecError> {
+        serde_json::from_str(&String::get(from)?).map_err(|_| CodecError::Inconsistent)
+    }
+}
 
 /// A last field that is written only if it has news for the recipient.
 struct IfPresent;
@@ -322,6 +357,16 @@ impl PeerRequest {
 }
 
 impl PeerResponse {
+    /// Returns the status in a response to `Status` or `Report`.
+    #[must_use]
+    pub fn into_status(self) -> Option<ClusterStatus> {
+        match self {
+            Self::Status(status) => Some(*status),
+            Self::Text(lines) => super::legacy::status::from_lines(&lines),
+            _ => None,
+        }
+    }
+
     /// Encodes the response.
     #[must_use]
     pub fn encode(&self) -> Bytes {

@@ -24,7 +24,7 @@ mod forwarded;
 mod frame;
 mod hub;
 mod identity;
-mod legacy;
+pub mod legacy;
 mod links;
 #[cfg(test)]
 mod rejection_test;

@@ -21,7 +21,7 @@ pub(super) fn status_of(code: Code, error: TransportError) -> Status {
 #[must_use]
 pub fn error_of(status: &Status) -> TransportError {
     let cause = match status.details() {
-        [] => super::legacy::cause_of(status),
+        [] => super::legacy::errors::cause_of(status),
         details => TransportCause::get(&mut Reader::new(details)).unwrap_or(TransportCause::Other),
     };
     match status.message() {

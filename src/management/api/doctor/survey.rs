@@ -38,13 +38,14 @@ pub async fn take(api: &Arc<Api>, threshold: Duration) -> Survey {
     let request = NodeQuery::Doctor {
         threshold: threshold.as_secs(),
     };
-    let peer_requests = cluster.request_stats(request.encode(), Some(&others));
+    let peer_requests = cluster.ask_peers(&request, Some(&others));
     let (local, responses) = tokio::join!(local_report(api, threshold), peer_requests);
     let mut reports = BTreeMap::from([(cluster.node(), local)]);
-    reports.extend(responses.into_iter().filter_map(|response| {
-        let value = serde_json::from_slice(&response.answer?).ok()?;
-        Some((response.node, value))
-    }));
+    reports.extend(
+        responses
+            .into_iter()
+            .filter_map(|response| Some((response.node, response.answer?))),
+    );
     let member_facts = |node: NodeId| match reports.get(&node) {
         _ if stalled.contains(&node) => MemberFacts::Unreachable(None),
         None => MemberFacts::Unreachable(unreachable.get(&node).copied()),

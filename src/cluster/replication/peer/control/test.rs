@@ -73,7 +73,8 @@ fn requests_and_responses_round_trip_and_reject_truncation() {
             sets: vec![SetId(2), SetId(1)],
             parts: 2,
         },
-        PeerRequest::Stats(Bytes::from_static(b"which")),
+        PeerRequest::BareService(Bytes::from_static(b"which")),
+        PeerRequest::Service(PeerService::ShardRead, Bytes::from_static(b"which")),
     ];
     for request in requests {
         let bytes = request.encode();
@@ -108,7 +109,8 @@ fn requests_and_responses_round_trip_and_reject_truncation() {
         },
         PeerResponse::Text("{}".into()),
         PeerResponse::Refused("no".into()),
-        PeerResponse::Stats(Bytes::from_static(b"these")),
+        PeerResponse::Service(Bytes::from_static(b"these")),
+        PeerResponse::Status(Box::default()),
     ];
     for response in responses {
         let bytes = response.encode();

@@ -30,7 +30,7 @@ const TEXTS: &[(&str, TransportCause)] = &[
     ("cannot read the entry: ", MessageUnreadable),
 ];
 
-pub(super) fn cause_of(status: &Status) -> TransportCause {
+pub(crate) fn cause_of(status: &Status) -> TransportCause {
     let text = status.message();
     let reason = text
         .strip_prefix("cannot read the entry: ")
