@@ -51,7 +51,7 @@ impl TransportError {
     }
 }
 
-/// What has caused a [`TransportError`]. A peer sends it beside the text.
+/// The cause of a [`TransportError`]. A peer sends it beside the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransportCause {
     /// Anything else.

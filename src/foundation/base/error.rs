@@ -58,7 +58,7 @@ impl ErrorCode {
     }
 }
 
-/// What has caused an error, where a caller must know more than its code. No code reads an error's text.
+/// The cause of an error, where a caller must know more than its code.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ErrorCause {
     /// The code says all that a caller needs.

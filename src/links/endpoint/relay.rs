@@ -18,6 +18,7 @@ use leveret_amqp::oversized::{OMITTED_HEADERS, fits_frame};
 use leveret_base::Limit;
 use leveret_client::ChannelAnswer;
 use leveret_core::Publication;
+use leveret_runtime::Backoff;
 
 pub(super) use delivery_limit::RedeliveryBackoff;
 
@@ -112,7 +113,7 @@ pub struct Relay {
     /// Whether a refused message may still be unsettled, so that an ack with `multiple` could cover it.
     is_retrying: bool,
     /// The end and the length of the last pause, until a message is confirmed again.
-    refusal: Option<(Instant, Duration)>,
+    refusal: Option<(Instant, Backoff)>,
     must_yield: bool,
 }
 
@@ -382,10 +383,9 @@ impl Relay {
             .refusal
             .is_none_or(|(until, _)| until <= Instant::now())
         {
-            let pause = self.refusal.map_or(REFUSED_PAUSE_MIN, |(_, pause)| {
-                (pause * 2).min(REFUSED_PAUSE_MAX)
-            });
-            self.refusal = Some((Instant::now() + pause, pause));
+            let first = Backoff::new(REFUSED_PAUSE_MIN, REFUSED_PAUSE_MAX);
+            let mut backoff = self.refusal.map_or(first, |(_, backoff)| backoff);
+            self.refusal = Some((Instant::now() + backoff.next_pause(), backoff));
         }
     }
 

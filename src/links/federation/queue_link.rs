@@ -13,6 +13,7 @@ use leveret_endpoint::{
     BrokerUri, DeclaredQueue, Disposition, Endpoint, EndpointError, Relay, RelayEvent, Settled,
     declaration, passive_declaration,
 };
+use leveret_runtime::Backoff;
 
 use super::headers::Rewriter;
 use super::worker::{DEFAULT_PREFETCH, LAG_INTERVAL, LinkWorker};
@@ -109,7 +110,8 @@ impl QueueLink {
             self.rewriter.sequence_argument(),
         ]);
         // The time of the next request for the upstream's backlog, unless one is in progress.
-        let (mut check_interval, mut next_count) = (CHECK_INTERVAL_MIN, Some(Instant::now()));
+        let mut backoff = Backoff::new(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
+        let (mut check_interval, mut next_count) = (backoff.next_pause(), Some(Instant::now()));
         loop {
             match (Self::wants_messages(worker), relay.from.is_consuming()) {
                 (true, false) if relay.pending() == 0 => {
@@ -144,14 +146,16 @@ impl QueueLink {
                     RelayEvent::Settled(Settled { forwarded: 0, .. }) => {}
                     RelayEvent::Settled(Settled { forwarded: count, .. }) => {
                         let mut progress = worker.status.progress();
-                        (progress.forwarded, progress.warning, check_interval) = (progress.forwarded + count, None, CHECK_INTERVAL_MIN);
+                        (progress.forwarded, progress.warning) = (progress.forwarded + count, None);
+                        backoff.reset();
+                        check_interval = backoff.next_pause();
                     }
                     RelayEvent::Answer(answer) => {
                         worker.record_lag(relay, DeclaredQueue::from_answer(answer).unwrap_or_default().ready);
                         next_count = Some(Instant::now() + LAG_INTERVAL);
                     }
                 },
-                () = sleep(check_interval) => check_interval = (check_interval * 2).min(CHECK_INTERVAL_MAX),
+                () = sleep(check_interval) => check_interval = backoff.next_pause(),
             }
         }
     }

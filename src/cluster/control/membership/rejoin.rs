@@ -21,7 +21,6 @@ use crate::sets::lifecycle::{LeaveReason, PendingJoin};
 use crate::sets::records::MembershipStatus;
 use crate::sets::report::topology_replica;
 use crate::sets::services::OwnMembership;
-use leveret_base::SetId;
 use leveret_log::directory;
 use leveret_replication::peer::PeerLinks;
 use leveret_replication::peer::control::{ControlError, PeerRequest, PeerResponse};

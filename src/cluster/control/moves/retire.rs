@@ -14,7 +14,6 @@ use crate::sets::deletion::remove_record;
 use crate::sets::report::topology_replica;
 use leveret_base::{HashMap, NodeId, QueueId, SetId};
 use leveret_queue::set::{Command, PartChange, Reply};
-use leveret_replication::peer::control::{PeerRequest, PeerResponse};
 use leveret_replication::set_handle::SetHandle;
 use leveret_topology::{Part, PartState, QueueRecord};
 

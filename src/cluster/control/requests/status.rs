@@ -101,7 +101,7 @@ fn add_placement(status: &mut ClusterStatus, topology: &Topology) {
         });
     }
     let spread = topology.queues().filter(|queue| queue.parts.len() > 1);
-    status.queues = spread.map(|queue| parts_of(queue)).collect();
+    status.queues = spread.map(parts_of).collect();
     let pinned = topology.scheduling().pinned();
     status.pins = Vec::from_iter(pinned.filter_map(|id| Some(parts_of(topology.queue_by_id(id)?))));
     for transfer in topology.transfers().all() {
