@@ -23,7 +23,6 @@ pub fn local_checksums(cluster: &Cluster) -> Value {
 pub fn findings<'a>(reports: impl Iterator<Item = (String, &'a Value)>) -> Vec<Finding> {
     let mut nodes_by_value: BTreeMap<(u32, u64), BTreeMap<u64, Vec<String>>> = BTreeMap::new();
     for (node, checksums) in reports {
-        // Earlier releases report none.
         for (set, index, value) in NodeChecksums::deserialize(checksums).unwrap_or_default() {
             let at_index = nodes_by_value.entry((set, index)).or_default();
             at_index.entry(value).or_default().push(node.clone());

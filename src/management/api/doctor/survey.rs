@@ -49,7 +49,7 @@ pub async fn take(api: &Arc<Api>, threshold: Duration) -> Survey {
     let member_facts = |node: NodeId| match reports.get(&node) {
         _ if stalled.contains(&node) => MemberFacts::Unreachable(None),
         None => MemberFacts::Unreachable(unreachable.get(&node).copied()),
-        Some(reports) => parse_member_facts(reports).unwrap_or(MemberFacts::OlderRelease),
+        Some(reports) => parse_member_facts(reports).unwrap_or(MemberFacts::Unreachable(None)),
     };
     // Prefer the voters that the Raft leader reports, because the topology record may be ahead of the actual membership.
     let voters_from_leader = |set: SetId| {
@@ -131,7 +131,7 @@ pub async fn take(api: &Arc<Api>, threshold: Duration) -> Survey {
     }
 }
 
-/// Reads a list of set IDs, which an earlier release leaves out.
+/// Reads a list of set IDs.
 fn sets_in(list: &Value) -> BTreeSet<SetId> {
     let ids = list.as_array().into_iter().flatten();
     ids.filter_map(|id| u32::try_from(id.as_u64()?).ok())
@@ -139,7 +139,7 @@ fn sets_in(list: &Value) -> BTreeSet<SetId> {
         .collect()
 }
 
-/// Parses a node's report. Returns `None` if the node's release does not support the request.
+/// Parses a node's report.
 fn parse_member_facts(report: &Value) -> Option<MemberFacts> {
     let leader = |(set, leader): (&String, &Value)| {
         let set = SetId(set.parse().ok()?);

@@ -11,8 +11,6 @@ use leveret_base::{ClusterLevel, NodeId, SetId};
 pub enum MemberFacts {
     /// It did not respond. Contains the time for which it has been unreachable, if that is known.
     Unreachable(Option<Duration>),
-    /// It responded, but its release does not support the query.
-    OlderRelease,
     /// It responded.
     Reachable {
         /// Its release.
@@ -156,8 +154,8 @@ impl ClusterFacts {
         members.any(|one| one.id == node && !matches!(one.response, MemberFacts::Unreachable(_)))
     }
 
-    /// Returns whether a reachable node reports a reachable leader. Older releases do not report leaders, so if only they have replicas, a
-    /// reachable majority is assumed to have one.
+    /// Returns whether a reachable node reports a reachable leader. If none reports the set yet, a reachable majority is assumed
+    /// to have one.
     pub(super) fn has_leader(&self, set: &SetFacts) -> bool {
         let mut reported = false;
         for member in &self.nodes {
@@ -369,7 +367,6 @@ fn release(facts: &ClusterFacts) -> Option<Finding> {
     for member in &facts.nodes {
         let release: &str = match &member.response {
             MemberFacts::Unreachable(_) => continue,
-            MemberFacts::OlderRelease => "an older release",
             MemberFacts::Reachable {
                 release, max_level, ..
             } => {

@@ -22,7 +22,6 @@ fn voter_problem(facts: &ClusterFacts, voter: &ClusterMember, set: SetId) -> Opt
         MemberFacts::Unreachable(_) if facts.stalled.contains(&voter.id) => "has a stalled disk",
         MemberFacts::Unreachable(_) if facts.starting.contains(&voter.id) => "is starting",
         MemberFacts::Unreachable(_) => "is unreachable",
-        MemberFacts::OlderRelease => return None,
         MemberFacts::Reachable {
             leaders, lagging, ..
         } => match leaders.get(&set) {

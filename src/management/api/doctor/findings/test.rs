@@ -311,7 +311,7 @@ fn nodes_of_an_older_release_count_as_reachable_members() {
     let findings = cluster_findings(&cluster(vec![
         reachable("2", NEWEST, Some(3)),
         reachable("2", NEWEST, Some(3)),
-        MemberFacts::OlderRelease,
+        reachable("1", NEWEST, Some(3)),
     ]));
     assert_eq!(
         summary(&findings),
@@ -319,15 +319,8 @@ fn nodes_of_an_older_release_count_as_reachable_members() {
     );
     assert_eq!(
         findings[0].problem,
-        "its nodes run different releases: 2 on n1, n2; an older release on n3"
+        "its nodes run different releases: 1 on n3; 2 on n1, n2"
     );
-    // A broker set whose reachable members all run an older release is assumed to have a leader.
-    let facts = cluster(vec![
-        MemberFacts::OlderRelease,
-        MemberFacts::OlderRelease,
-        MemberFacts::Unreachable(None),
-    ]);
-    assert_eq!(facts.leaderless(), []);
 }
 
 #[test]
