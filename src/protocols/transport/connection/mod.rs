@@ -13,13 +13,14 @@ mod writing;
 
 use std::future::poll_fn;
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::io::Interest;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use leveret_base::{Clock, Millis, SystemClock, Timestamp};
 use leveret_client::FailedOperation;
@@ -135,6 +136,19 @@ pub fn run_session<S: ProtocolSession, C: Send + 'static>(
     })
 }
 
+/// What the loop waits for.
+#[derive(Clone, Copy)]
+struct Interests {
+    /// Whether the session would take input.
+    is_listening: bool,
+    /// Whether the socket is read, which also needs room for output.
+    is_reading: bool,
+    has_output: bool,
+    /// Whether an alarm holds a publish. The loop then watches for the client's departure, as it does from `abandonable_at` on.
+    is_blocked: bool,
+    abandonable_at: Option<Instant>,
+}
+
 /// The reason why the loop has woken up.
 enum Wakeup<R> {
     Readable,
@@ -188,37 +202,10 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             {
                 continue;
             }
-            let (is_paused, is_backpressured) = (self.is_paused(), self.client.is_backpressured());
-            let is_waiting = !self.session().io().needs_input;
-            let (is_blocked, abandonable_at) = (
-                self.session().is_blocked(),
-                self.client.abandonable_at(is_waiting),
-            );
-            let io = self.client.frontend().io();
-            let has_output =
-                !self.is_unwritable && (io.output.unsent_bytes() > 0 || wire.has_pending_output());
-            io.timers.set_unsent(has_output);
-            if (self.is_closing && (!has_output || io.socket_end == SocketEnd::Reset))
-                || (self.is_lost && io.needs_input && io.is_settled && !is_paused)
-                || (self.is_unwritable && is_blocked)
-            {
+            let Some(interests) = self.interests(wire) else {
                 return;
-            }
-            let is_listening = io.needs_input
-                && !io.hold.stops_reading()
-                && !(is_paused || is_backpressured || self.is_lost || self.is_closing);
-            let is_reading = is_listening && io.output.bytes.len() < OUTPUT_HIGH;
-            let due = [
-                io.timers.next(),
-                self.ends_at,
-                self.traffic.check_at(),
-                self.blocked.as_ref().and_then(|blocked| blocked.check_at()),
-            ];
-            let due = due
-                .into_iter()
-                .flatten()
-                .min()
-                .unwrap_or(now.plus(NO_DEADLINE));
+            };
+            let due = self.next_due().unwrap_or(now.plus(NO_DEADLINE));
             // The timer may fire early. That is cheaper than resetting it for every packet.
             if armed_at.is_none_or(|at| due < at) {
                 armed_at = Some(due);
@@ -227,41 +214,102 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             }
             self.release_buffers();
             let sends_small_writes = (1..SMALL_READ_BYTES).contains(&read) && has_many_publishes;
-            if sends_small_writes && !has_output && self.client.recent_publishes() > 0 {
+            if sends_small_writes && !interests.has_output && self.client.recent_publishes() > 0 {
                 let Some(wire) = socket.take() else { return };
                 let event = async { _ = timeout(READ_COALESCE_DELAY, self.client.ready()).await };
                 *socket = wire.unwatched_during(event).await.ok();
                 continue;
             }
-            let interest = match (is_reading, has_output) {
-                (true, true) => Some(Interest::READABLE | Interest::WRITABLE),
-                (true, false) => Some(Interest::READABLE),
-                (false, true) => Some(Interest::WRITABLE),
-                (false, false) => None,
+            let Some(next) = self
+                .wait(wire, timer.as_mut(), &mut armed_at, interests, resumes)
+                .await
+            else {
+                return;
             };
-            wakeup = tokio::select! {
-                ready = wire.ready(interest) => match ready {
-                    Ok(ready) if ready.is_readable() && is_reading => Wakeup::Readable,
-                    Ok(_) => Wakeup::Other,
-                    Err(_) => Wakeup::SocketFailed,
-                },
-                () = self.client.ready() => Wakeup::Other,
-                () = std::future::ready(()), if resumes => Wakeup::Other,
-                completion = next_completion(&mut self.tasks) => Wakeup::Completed(completion),
-                () = peer_closed(wire, abandonable_at), if is_blocked || abandonable_at.is_some() => return,
-                () = &mut timer => {
-                    armed_at = None;
-                    Wakeup::Timer { is_listening, is_reading }
-                }
-            };
-            if matches!(wakeup, Wakeup::Timer { .. })
-                && self.session().io().timers.is_silent_at(SystemClock.now())
-                && has_last_input(wire).await
-                && is_reading
-            {
-                wakeup = Wakeup::Readable;
-            }
+            wakeup = next;
         }
+    }
+
+    /// Returns what the loop waits for, or `None` if the connection has ended.
+    #[inline]
+    fn interests(&mut self, wire: &Wire) -> Option<Interests> {
+        let (is_paused, is_backpressured) = (self.is_paused(), self.client.is_backpressured());
+        let (is_waiting, is_blocked) = (
+            !self.session().io().needs_input,
+            self.session().is_blocked(),
+        );
+        let abandonable_at = self.client.abandonable_at(is_waiting);
+        let io = self.client.frontend().io();
+        let has_output =
+            !self.is_unwritable && (io.output.unsent_bytes() > 0 || wire.has_pending_output());
+        io.timers.set_unsent(has_output);
+        let has_ended = (self.is_closing && (!has_output || io.socket_end == SocketEnd::Reset))
+            || (self.is_lost && io.needs_input && io.is_settled && !is_paused)
+            || (self.is_unwritable && is_blocked);
+        let is_held = is_paused || is_backpressured || io.hold.stops_reading();
+        let is_listening = io.needs_input && !(is_held || self.is_lost || self.is_closing);
+        (!has_ended).then_some(Interests {
+            is_listening,
+            is_reading: is_listening && io.output.bytes.len() < OUTPUT_HIGH,
+            has_output,
+            is_blocked,
+            abandonable_at,
+        })
+    }
+
+    #[inline]
+    fn next_due(&mut self) -> Option<Timestamp> {
+        let blocked = self.blocked.as_ref().and_then(|blocked| blocked.check_at());
+        let timers = self.session().io().timers.next();
+        let due = [timers, self.ends_at, self.traffic.check_at(), blocked];
+        due.into_iter().flatten().min()
+    }
+
+    /// Waits for the next event, unless the session `resumes` its work. Returns `None` if a client that is not being read has left.
+    #[inline]
+    async fn wait(
+        &mut self,
+        wire: &Wire,
+        timer: Pin<&mut Sleep>,
+        armed_at: &mut Option<Timestamp>,
+        interests: Interests,
+        resumes: bool,
+    ) -> Option<Wakeup<S::TaskResult>> {
+        let Interests {
+            is_listening,
+            is_reading,
+            has_output,
+            is_blocked,
+            abandonable_at,
+        } = interests;
+        let interest = match (is_reading, has_output) {
+            (true, true) => Some(Interest::READABLE | Interest::WRITABLE),
+            (true, false) => Some(Interest::READABLE),
+            (false, true) => Some(Interest::WRITABLE),
+            (false, false) => None,
+        };
+        tokio::select! {
+            ready = wire.ready(interest) => return Some(match ready {
+                Ok(ready) if ready.is_readable() && is_reading => Wakeup::Readable,
+                Ok(_) => Wakeup::Other,
+                Err(_) => Wakeup::SocketFailed,
+            }),
+            () = self.client.ready() => return Some(Wakeup::Other),
+            () = std::future::ready(()), if resumes => return Some(Wakeup::Other),
+            completion = next_completion(&mut self.tasks) => return Some(Wakeup::Completed(completion)),
+            () = peer_closed(wire, abandonable_at), if is_blocked || abandonable_at.is_some() => return None,
+            () = timer => *armed_at = None,
+        }
+        let is_silent = self.session().io().timers.is_silent_at(SystemClock.now());
+        Some(
+            match is_silent && has_last_input(wire).await && is_reading {
+                true => Wakeup::Readable,
+                false => Wakeup::Timer {
+                    is_listening,
+                    is_reading,
+                },
+            },
+        )
     }
 
     /// Reads the clock, and handles the reason for the wakeup. Returns the number of bytes that it has read.
