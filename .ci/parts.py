@@ -75,6 +75,7 @@ PARTS = {
                 links::shovel_limits::
             """),
             Command("cargo test --package compat-tests --lib", "compat_tests"),
+            Command("cargo test --package raw-amqp --lib", "raw_amqp"),
         ],
         [tools.prometheus],
     ),

@@ -3,9 +3,9 @@
 //! The pools are small, so that steps often use the same queues, exchanges, keys and values. Each pool has valid, invalid and unusual
 //! values.
 
-use super::method::Properties;
 use super::rng::Rng;
-use super::value::{Arg, Table, Value};
+use raw_amqp::method::Properties;
+use raw_amqp::value::{Arg, Table, Value};
 
 /// Names of exchanges that programs declare.
 pub const EXCHANGES: &[&str] = &["~e0", "~e1", "~e2"];
@@ -317,18 +317,13 @@ fn unusual_argument(rng: &mut Rng) -> (String, Value) {
         5 => text("quorum"),
         6 => text("balanced"),
         7 => text("at-least-once"),
-        8 => Value::LARGEST,
+        8 => Value::I64(i64::MAX),
         _ => value(rng),
     };
     if name == "x-queue-type" && value == text("") {
         return (name.into(), text("none"));
     }
     (name.into(), value)
-}
-
-impl Value {
-    /// The largest number a signed long holds.
-    const LARGEST: Self = Self::I64(i64::MAX);
 }
 
 /// Arguments of a consumer.

@@ -9,8 +9,8 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use super::method::{Method, Properties};
-use super::value::{Arg, Value};
+use raw_amqp::method::{Method, Properties};
+use raw_amqp::value::{Arg, Value};
 
 /// An event received from the broker.
 pub enum Incoming {

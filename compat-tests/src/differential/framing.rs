@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::client::{Address, Client, Incoming, frame};
 use super::lockstep::BrokerPair;
-use super::method::{Method, Properties};
 use super::{REPETITIONS, known};
+use raw_amqp::method::{Method, Properties};
 
 /// A fixed program.
 pub struct Case {

@@ -5,10 +5,10 @@
 //! always gives the same program.
 
 use super::alphabet::{self, EXCHANGES, QUEUES, TYPES};
-use super::method::Method;
 use super::program::{Action, ChannelRef, Program, Settlement, Step, TagChoice};
 use super::rng::Rng;
-use super::value::Value;
+use raw_amqp::method::Method;
+use raw_amqp::value::Value;
 
 struct Theme {
     quorum: bool,

@@ -6,9 +6,9 @@
 
 use super::client::sort_headers;
 use super::lockstep::Difference;
-use super::method::{Method, Properties};
 use super::program::{self, Step};
-use super::value::{Arg, Table, Value};
+use raw_amqp::method::{Method, Properties};
+use raw_amqp::value::{Arg, Table, Value};
 
 /// A rewrite that is applied to both brokers' output before comparison.
 pub struct Normalization {

@@ -13,13 +13,11 @@ pub mod framing;
 pub mod generate;
 pub mod known;
 pub mod lockstep;
-pub mod method;
 pub mod names;
 pub mod observer;
 pub mod program;
 pub mod rng;
 pub mod side;
-pub mod value;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -3,8 +3,8 @@
 //! Server-generated queue names and consumer tags differ between brokers. In outgoing text, `~` and `<…>` are replaced by the actual names.
 //! In incoming text, the names are replaced by their symbols.
 
-use super::method::{Method, Properties};
-use super::value::{Arg, Table, Value};
+use raw_amqp::method::{Method, Properties};
+use raw_amqp::value::{Arg, Table, Value};
 
 const GENERATED_PREFIXES: &[(&str, char)] = &[
     ("amq.gen-", 'g'),

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::client::{Address, Client, Incoming};
-use super::method::Method;
+use raw_amqp::method::Method;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -10,7 +10,7 @@
 
 use std::fmt;
 
-use super::method::{Method, Properties};
+use raw_amqp::method::{Method, Properties};
 
 /// A channel of one of the two connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

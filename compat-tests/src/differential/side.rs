@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 use super::client::{Address, Client, Incoming};
 use super::known;
-use super::method::{Method, Properties};
 use super::names::Names;
 use super::observer::Observer;
 use super::program::{Action, ChannelRef, Settlement, Step, TagChoice, body_text};
-use super::value::Value;
+use raw_amqp::method::{Method, Properties};
+use raw_amqp::value::Value;
 
 /// How long a broker may take to answer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -172,7 +172,7 @@ impl Side {
         if layout.response == 0 || method.has("no-wait") {
             return;
         }
-        let response = super::method::LAYOUTS
+        let response = raw_amqp::method::LAYOUTS
             .iter()
             .find(|other| other.class == layout.class && other.id == layout.response);
         self.await_response(place, response.expect("an answer has a layout").name);

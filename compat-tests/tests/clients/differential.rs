@@ -4,11 +4,11 @@
 
 use compat_tests::differential::client::Address;
 use compat_tests::differential::lockstep::{BrokerPair, run, shrink};
-use compat_tests::differential::method::Method;
 use compat_tests::differential::program::{Action, ChannelRef, Step};
-use compat_tests::differential::value::Value;
 use compat_tests::differential::{compare, framing, generate, program};
 use compat_tests::{Broker, env_number};
+use raw_amqp::method::Method;
+use raw_amqp::value::Value;
 use serde_json::json;
 
 use crate::common::rabbitmq::RabbitMq;

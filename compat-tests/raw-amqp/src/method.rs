@@ -493,7 +493,7 @@ impl fmt::Display for Properties {
 #[cfg(test)]
 mod test {
     use super::{Arg, LAYOUTS, Method, Properties, fields};
-    use crate::differential::value::Kind;
+    use crate::value::Kind;
 
     fn filled(kind: Kind, index: usize) -> Arg {
         match kind {
