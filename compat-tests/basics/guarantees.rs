@@ -4,34 +4,22 @@
 use std::time::Duration;
 
 use compat_tests::amqp::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
-use compat_tests::cluster::{ClusterSpec, TestCluster};
-use compat_tests::{eventually, eventually_async, skip_on_external_broker};
+use compat_tests::cluster::TestCluster;
+use compat_tests::{eventually, eventually_async};
 use lapin::message::Delivery;
 use lapin::options::{
     BasicAckOptions, BasicGetOptions, BasicPublishOptions, QueueBindOptions, QueueDeclareOptions,
 };
 use lapin::types::FieldTable;
 use lapin::{BasicProperties, Channel, Connection};
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
+
+use crate::start_cluster;
 
 const QUEUE: &str = "orders";
 
-/// More clusters of unoptimised nodes starve each other on a small host, and then never keep their leaders.
-pub static CLUSTERS: Semaphore = Semaphore::const_new(2);
-
-async fn start_cluster() -> Option<(SemaphorePermit<'static>, TestCluster)> {
-    if skip_on_external_broker("starting a cluster") {
-        return None;
-    }
-    let turn = CLUSTERS.acquire().await.expect("it is never closed");
-    let cluster = TestCluster::start_with(&ClusterSpec {
-        // On a host that stalls, a failover would change the order of the messages.
-        settings: vec![("leveret.cluster.failover_after", "0".to_owned())],
-        ..ClusterSpec::default()
-    });
-    Some((turn, cluster))
-}
+/// On a host that stalls, a failover would change the order of the messages.
+const NO_FAILOVER: &[(&str, &str)] = &[("leveret.cluster.failover_after", "0")];
 
 /// A client of one node, with a channel in confirm mode on which [`QUEUE`] is declared.
 struct Client {
@@ -90,7 +78,7 @@ impl Client {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn confirmed_messages_survive_a_crash_of_all_nodes_and_acknowledged_ones_stay_gone() {
-    let Some((_turn, mut cluster)) = start_cluster().await else {
+    let Some((_turn, mut cluster)) = start_cluster(NO_FAILOVER).await else {
         return;
     };
     let client = Client::connect(&cluster, 0).await;
@@ -106,7 +94,7 @@ async fn confirmed_messages_survive_a_crash_of_all_nodes_and_acknowledged_ones_s
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_keep_their_order_while_each_node_fails_in_turn() {
-    let Some((_turn, mut cluster)) = start_cluster().await else {
+    let Some((_turn, mut cluster)) = start_cluster(NO_FAILOVER).await else {
         return;
     };
     for (node, first) in [(0, 0), (1, 10), (2, 20)] {
@@ -124,7 +112,7 @@ async fn messages_keep_their_order_while_each_node_fails_in_turn() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn held_message_reaches_no_other_client_until_its_holder_has_died() {
-    let Some((_turn, mut cluster)) = start_cluster().await else {
+    let Some((_turn, mut cluster)) = start_cluster(NO_FAILOVER).await else {
         return;
     };
     let (holder, other) = (
@@ -142,7 +130,7 @@ async fn held_message_reaches_no_other_client_until_its_holder_has_died() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_routes_with_a_binding_as_soon_as_it_has_been_answered() {
-    let Some((_turn, cluster)) = start_cluster().await else {
+    let Some((_turn, cluster)) = start_cluster(NO_FAILOVER).await else {
         return;
     };
     let mut clients = Vec::new();
@@ -178,7 +166,7 @@ async fn every_node_routes_with_a_binding_as_soon_as_it_has_been_answered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn minority_confirms_nothing_until_the_quorum_has_returned() {
-    let Some((_turn, mut cluster)) = start_cluster().await else {
+    let Some((_turn, mut cluster)) = start_cluster(NO_FAILOVER).await else {
         return;
     };
     let client = Client::connect(&cluster, 0).await;
@@ -207,7 +195,7 @@ async fn minority_confirms_nothing_until_the_quorum_has_returned() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exclusive_queue_of_a_dead_node_can_be_declared_on_another() {
-    let Some((_turn, mut cluster)) = start_cluster().await else {
+    let Some((_turn, mut cluster)) = start_cluster(NO_FAILOVER).await else {
         return;
     };
     let declares = async |client: &Client| {

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use compat_tests::amqp::{RESPONSE_TIMEOUT, channel_with_queue, connect, publish_confirmed};
-use compat_tests::cluster::TestCluster;
-use compat_tests::skip_on_external_broker;
 use futures_util::StreamExt;
 use lapin::options::{
     BasicConsumeOptions, BasicGetOptions, BasicPublishOptions, QueueDeclareOptions,
 };
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel};
+
+use crate::start_cluster;
 
 async fn publish(channel: &Channel, key: &str, body: &[u8], properties: BasicProperties) {
     let options = BasicPublishOptions::default();
@@ -29,11 +29,9 @@ fn copied_to(key: &str) -> BasicProperties {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reply_published_at_any_node_finds_its_requester() {
-    if skip_on_external_broker("starting a cluster") {
+    let Some((_turn, cluster)) = start_cluster(&[]).await else {
         return;
-    }
-    let _turn = crate::guarantees::CLUSTERS.acquire().await;
-    let cluster = TestCluster::start();
+    };
     let connection = connect(&cluster.url(0)).await;
     let requester = connection.create_channel().await.expect("a channel");
     let no_ack = BasicConsumeOptions {
@@ -106,11 +104,9 @@ async fn a_reply_published_at_any_node_finds_its_requester() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_of_policies_is_not_mistaken_for_a_batch_to_an_exclusive_queue() {
-    if skip_on_external_broker("starting a cluster") {
+    let Some((_turn, cluster)) = start_cluster(&[]).await else {
         return;
-    }
-    let _turn = crate::guarantees::CLUSTERS.acquire().await;
-    let cluster = TestCluster::start();
+    };
     let (requester, responder) = (
         connect(&cluster.url(2)).await,
         connect(&cluster.url(0)).await,
@@ -139,11 +135,9 @@ async fn a_change_of_policies_is_not_mistaken_for_a_batch_to_an_exclusive_queue(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reply_reaches_an_exclusive_queue_on_a_node_that_has_just_restarted() {
-    if skip_on_external_broker("starting a cluster") {
+    let Some((_turn, mut cluster)) = start_cluster(&[]).await else {
         return;
-    }
-    let _turn = crate::guarantees::CLUSTERS.acquire().await;
-    let mut cluster = TestCluster::start();
+    };
     let responder = connect(&cluster.url(0)).await;
     for restarts in 0..5 {
         if restarts > 0 {
