@@ -7,7 +7,7 @@ from conftest import channel_error, connect, drained, ours_only, put, take
 from management import done, quote
 from test_management import allow, login, refused_login, user, vhost  # noqa: F401 (fixtures)
 from test_wire import error_of
-from wire import HEARTBEAT, PARAMETERS, Wire, method
+from wire import HEARTBEAT, Wire, method
 
 
 def answers(*methods):
@@ -47,12 +47,8 @@ def test_a_user_without_permissions_and_full_limits_are_530_at_open(user, vhost)
 
 def test_client_properties_of_every_kind_and_heartbeats_before_open_are_taken():
     with Wire() as wire:
-        wire.send(b"AMQP\0\0\x09\x01")
-        wire.expect(spec.Connection.Start)
         properties = {"a": [1, None, {"b": [True]}], "connection_name": "nämlich", "none": None, "capabilities": {"other": True}}
-        who = PARAMETERS.credentials
-        wire.send(method(0, spec.Connection.StartOk(properties, "PLAIN", f"\0{who.username}\0{who.password}".encode())))
-        tune = wire.expect(spec.Connection.Tune)
+        tune = wire.login(properties=properties)
         wire.send(method(0, spec.Connection.TuneOk(tune.channel_max, tune.frame_max, 5)), HEARTBEAT, HEARTBEAT,
                   method(0, spec.Connection.Open("/")))
         wire.expect(spec.Connection.OpenOk)

@@ -8,7 +8,7 @@ from pika import BasicProperties, frame, spec
 from conftest import connect, drained, ours_only, put, take
 from management import done
 from test_wire import error_of
-from wire import Wire, method, publish
+from wire import Wire, method, publish, raw
 
 PUBLISH = (60, 40)
 REPLY = "amq.rabbitmq.reply-to"
@@ -236,7 +236,7 @@ def test_consume_ok_comes_first_tags_are_the_channels_own_and_no_local_is_ignore
     wire.channel(2)
     # Class 60, method 20, with no-local.
     consume = b"\x00\x3c\x00\x14\x00\x00" + bytes([len(queue)]) + queue.encode() + b"\x01t\x01\x00\x00\x00\x00"
-    wire.send(b"\x01\x00\x01" + len(consume).to_bytes(4, "big") + consume + b"\xce")
+    wire.send(raw(1, 1, consume))
     while not isinstance(got := wire.frame(), frame.Method):
         pass
     assert isinstance(got.method, spec.Basic.ConsumeOk)

@@ -5,7 +5,7 @@ from pika.exceptions import NackError
 
 from conftest import channel_error, collect, connect, drained, ours_only, put, take, until
 from test_wire import error_of
-from wire import Wire, method, publish
+from wire import Wire, method, publish, raw
 
 DECLARE, BIND, CONSUME, PUBLISH = (50, 10), (50, 20), (60, 20), (60, 40)
 
@@ -82,7 +82,7 @@ def test_integers_of_any_width_and_unknown_arguments_are_equivalent(channel, nam
         for value in (b"l" + (60_000).to_bytes(8, "big"), b"u" + (60_000).to_bytes(2, "big"), b"I" + (60_000).to_bytes(4, "big")):
             table = b"\x0dx-message-ttl" + value
             body = b"\x00\x32\x00\x0a\x00\x00" + bytes([len(name)]) + name.encode() + b"\x02" + len(table).to_bytes(4, "big") + table
-            wire.send(b"\x01\x00\x01" + len(body).to_bytes(4, "big") + body + b"\xce")
+            wire.send(raw(1, 1, body))
             assert wire.expect(spec.Queue.DeclareOk).queue == name
     channel.queue_delete(name)
 
@@ -144,7 +144,7 @@ def test_a_client_with_frames_of_4096_bytes_is_served(queue):
 def test_a_ticket_is_always_granted():
     with Wire().open() as wire:
         wire.channel()
-        wire.send(b"\x01\x00\x01\x00\x00\x00\x0b\x00\x1e\x00\x0a\x05/data\x1f\xce")
+        wire.send(raw(1, 1, b"\x00\x1e\x00\x0a\x05/data\x1f"))
         got = wire.frame()
         while got.channel_number != 1:
             got = wire.frame()

@@ -8,7 +8,7 @@ import pika
 import pytest
 
 import management as api
-from conftest import OURS, PERSISTENT, URL
+from conftest import OURS, PERSISTENT
 from wire import Wire
 
 pytestmark = pytest.mark.skipif(not OURS, reason="certificates are made for a broker of ours")
@@ -115,28 +115,17 @@ def mechanisms(start):
 
 
 def test_external_is_offered_only_under_tls():
-    from pika import spec
     with Wire() as plain:
-        plain.send(b"AMQP\0\0\x09\x01")
-        assert mechanisms(plain.expect(spec.Connection.Start)) == "PLAIN AMQPLAIN ANONYMOUS"
+        assert mechanisms(plain.start()) == "PLAIN AMQPLAIN ANONYMOUS"
     with Wire() as secured:
         secured.socket.close()
         raw = socket.create_connection(("localhost", PORT), 10)
         secured.socket = context().wrap_socket(raw, server_hostname="localhost")
-        secured.send(b"AMQP\0\0\x09\x01")
-        start = secured.expect(spec.Connection.Start)
-        assert mechanisms(start) == "PLAIN AMQPLAIN EXTERNAL ANONYMOUS"
+        assert mechanisms(secured.start()) == "PLAIN AMQPLAIN EXTERNAL ANONYMOUS"
 
 
 def test_anonymous_logs_in_as_the_configured_user():
-    from pika import spec
-    with Wire() as wire:
-        wire.login("ANONYMOUS", b"who cares")
-        parameters = pika.URLParameters(URL)
-        tune = spec.Connection.TuneOk(2047, 131072, 0)
-        from wire import method
-        wire.send(method(0, tune), method(0, spec.Connection.Open(parameters.virtual_host)))
-        wire.expect(spec.Connection.OpenOk)
+    with Wire().open(mechanism="ANONYMOUS", response=b"who cares"):
         rows = api.eventually(lambda: [
             row for row in api.get("connections") if row["auth_mechanism"] == "ANONYMOUS"])
         assert rows[0]["user"] == "guest" and rows[0]["ssl"] is False

@@ -41,17 +41,20 @@ class Wire:
     def __exit__(self, *_):
         self.socket.close()
 
-    def login(self, mechanism="PLAIN", response=None):
+    def start(self):
+        self.send(b"AMQP\0\0\x09\x01")
+        return self.expect(spec.Connection.Start)
+
+    def login(self, mechanism="PLAIN", response=None, properties=None):
         user, password = PARAMETERS.credentials.username, PARAMETERS.credentials.password
         plain = f"\0{user}\0{password}".encode()
-        self.send(b"AMQP\0\0\x09\x01")
-        self.expect(spec.Connection.Start)
+        self.start()
         capabilities = {"consumer_cancel_notify": self.capable, "authentication_failure_close": self.capable}
-        self.send(method(0, spec.Connection.StartOk({"capabilities": capabilities}, mechanism, response or plain)))
+        self.send(method(0, spec.Connection.StartOk(properties or {"capabilities": capabilities}, mechanism, response or plain)))
         return self.expect(spec.Connection.Tune)
 
-    def open(self):
-        tune = self.login()
+    def open(self, **login):
+        tune = self.login(**login)
         self.send(method(0, spec.Connection.TuneOk(tune.channel_max, self.frame_max or tune.frame_max, self.heartbeat)),
                   method(0, spec.Connection.Open(PARAMETERS.virtual_host)))
         self.expect(spec.Connection.OpenOk)
