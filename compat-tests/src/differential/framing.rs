@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
-use super::client::{Address, Client, Incoming, frame};
+use super::client::Address;
 use super::lockstep::BrokerPair;
 use super::{REPETITIONS, known};
 use raw_amqp::method::{Method, Properties};
+use raw_amqp::{Incoming, PROTOCOL_HEADER, frame};
 
 /// A fixed program.
 pub struct Case {
@@ -37,14 +38,8 @@ const fn differs(name: &'static str, bytes: fn() -> Vec<u8>, reason: &'static st
 
 const FRAME_MAX: usize = 131_072;
 
-fn framed(kind: u8, channel: u16, payload: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    frame(kind, channel, payload, &mut out);
-    out
-}
-
 fn method(channel: u16, method: &Method) -> Vec<u8> {
-    framed(1, channel, &method.payload())
+    frame(1, channel, &method.payload())
 }
 
 fn publish() -> Vec<u8> {
@@ -52,7 +47,7 @@ fn publish() -> Vec<u8> {
 }
 
 fn header(size: u64) -> Vec<u8> {
-    framed(2, 1, &Properties::default().payload(size))
+    frame(2, 1, &Properties::default().payload(size))
 }
 
 fn joined(parts: &[Vec<u8>]) -> Vec<u8> {
@@ -63,7 +58,7 @@ fn header_with(class: u16, weight: u16) -> Vec<u8> {
     let mut payload = Properties::default().payload(0);
     payload[..2].copy_from_slice(&class.to_be_bytes());
     payload[2..4].copy_from_slice(&weight.to_be_bytes());
-    framed(2, 1, &payload)
+    frame(2, 1, &payload)
 }
 
 fn declare_with_name(name: &[u8]) -> Vec<u8> {
@@ -71,7 +66,7 @@ fn declare_with_name(name: &[u8]) -> Vec<u8> {
     payload.push(u8::try_from(name.len()).expect("a short name"));
     payload.extend(name);
     payload.extend([0, 0, 0, 0, 0]);
-    framed(1, 1, &payload)
+    frame(1, 1, &payload)
 }
 
 /// In these cases, RabbitMQ may respond to the following `channel.flow` before it reports the error.
@@ -81,7 +76,7 @@ const CHANNEL_IS_LATE: &str =
 /// All cases. Channel 1 is opened before each.
 pub const CASES: &[Case] = &[
     case("a frame one byte over the limit with its tolerance", || {
-        framed(3, 1, &vec![0; FRAME_MAX + 1])
+        frame(3, 1, &vec![0; FRAME_MAX + 1])
     }),
     case(
         "a body frame of frame_max bytes, eight more than agreed",
@@ -89,7 +84,7 @@ pub const CASES: &[Case] = &[
             joined(&[
                 publish(),
                 header(FRAME_MAX as u64),
-                framed(3, 1, &vec![0; FRAME_MAX]),
+                frame(3, 1, &vec![0; FRAME_MAX]),
             ])
         },
     ),
@@ -100,31 +95,29 @@ pub const CASES: &[Case] = &[
         }
         bytes
     }),
-    case("a frame of type 4", || framed(4, 1, b"what")),
+    case("a frame of type 4", || frame(4, 1, b"what")),
     case("a frame of type 0", || {
-        framed(0, 1, b"what is this and why is it here")
+        frame(0, 1, b"what is this and why is it here")
     }),
-    case("a method frame of three bytes", || {
-        framed(1, 1, &[0, 60, 0])
-    }),
-    case("an empty method frame", || framed(1, 1, b"")),
+    case("a method frame of three bytes", || frame(1, 1, &[0, 60, 0])),
+    case("an empty method frame", || frame(1, 1, b"")),
     case("a content header of eleven bytes", || {
-        joined(&[publish(), framed(2, 1, &[0; 11])])
+        joined(&[publish(), frame(2, 1, &[0; 11])])
     }),
-    case("a heartbeat with a payload", || framed(8, 0, b"x")),
-    case("a heartbeat on a channel", || framed(8, 1, b"")),
-    case("a heartbeat, and then nothing wrong", || framed(8, 0, b"")),
+    case("a heartbeat with a payload", || frame(8, 0, b"x")),
+    case("a heartbeat on a channel", || frame(8, 1, b"")),
+    case("a heartbeat, and then nothing wrong", || frame(8, 0, b"")),
     case("a content header on channel 0", || {
-        framed(2, 0, &Properties::default().payload(0))
+        frame(2, 0, &Properties::default().payload(0))
     }),
-    case("a body on channel 0", || framed(3, 0, b"body")),
+    case("a body on channel 0", || frame(3, 0, b"body")),
     case("a content header where a method is due", || header(0)),
-    case("a body where a method is due", || framed(3, 1, b"body")),
+    case("a body where a method is due", || frame(3, 1, b"body")),
     case("a method where a content header is due", || {
         joined(&[publish(), method(1, &Method::new("basic.qos"))])
     }),
     case("a body where a content header is due", || {
-        joined(&[publish(), framed(3, 1, b"body")])
+        joined(&[publish(), frame(3, 1, b"body")])
     }),
     case("a content header with a weight", || {
         joined(&[publish(), header_with(60, 1)])
@@ -140,16 +133,16 @@ pub const CASES: &[Case] = &[
     }),
     differs(
         "a body longer than its declared size",
-        || joined(&[publish(), header(4), framed(3, 1, b"longer")]),
+        || joined(&[publish(), header(4), frame(3, 1, b"longer")]),
         "501 since 4.3",
     ),
     case("a body in three frames, one of them empty", || {
         joined(&[
             publish(),
             header(4),
-            framed(3, 1, b"bo"),
-            framed(3, 1, b""),
-            framed(3, 1, b"dy"),
+            frame(3, 1, b"bo"),
+            frame(3, 1, b""),
+            frame(3, 1, b"dy"),
         ])
     }),
     differs(
@@ -166,17 +159,17 @@ pub const CASES: &[Case] = &[
         let size = 16_777_217_usize;
         let mut bytes = joined(&[publish(), header(size as u64)]);
         for part in vec![b'.'; size].chunks(FRAME_MAX - 8) {
-            bytes.extend(framed(3, 1, part));
+            bytes.extend(frame(3, 1, part));
         }
         bytes
     }),
     case("arguments that end too early", || {
-        framed(1, 1, &[0, 50, 0, 10, 0, 0])
+        frame(1, 1, &[0, 50, 0, 10, 0, 0])
     }),
     case("trailing bytes after the arguments", || {
         let mut payload = Method::new("basic.qos").payload();
         payload.push(0);
-        framed(1, 1, &payload)
+        frame(1, 1, &payload)
     }),
     case("a queue's name that is not UTF-8", || {
         declare_with_name(&[0xFF, 0xFE])
@@ -184,19 +177,19 @@ pub const CASES: &[Case] = &[
     case("a routing key that is not UTF-8", || {
         let mut payload = vec![0, 60, 0, 40, 0, 0, 0, 2, 0xFF, 0xFE, 0];
         let header = Properties::default().payload(0);
-        let mut bytes = framed(1, 1, &payload);
+        let mut bytes = frame(1, 1, &payload);
         payload.clear();
-        bytes.extend(framed(2, 1, &header));
+        bytes.extend(frame(2, 1, &header));
         bytes
     }),
     differs(
         "an unknown class",
-        || framed(1, 1, &[0, 99, 0, 10]),
+        || frame(1, 1, &[0, 99, 0, 10]),
         "RabbitMQ's reader crashes and the socket drops; 503 here",
     ),
     differs(
         "an unknown method",
-        || framed(1, 1, &[0, 60, 0, 99]),
+        || frame(1, 1, &[0, 60, 0, 99]),
         "RabbitMQ's reader crashes and the socket drops; 503 here",
     ),
     differs(
@@ -204,12 +197,12 @@ pub const CASES: &[Case] = &[
         || {
             let mut payload = vec![0, 50, 0, 10, 0, 0, 1, b'q', 0];
             payload.extend([0, 0, 0, 3, 1, b'k', b'?']);
-            framed(1, 1, &payload)
+            frame(1, 1, &payload)
         },
         "RabbitMQ's channel crashes and the socket drops; 501 or 502 here",
     ),
     case("the credit extension", || {
-        framed(1, 1, &[0, 60, 0, 200, 1, b'c', 0, 0, 0, 1, 0])
+        frame(1, 1, &[0, 60, 0, 200, 1, b'c', 0, 0, 0, 1, 0])
     }),
     differs(
         "a method on a channel that is not open",
@@ -222,7 +215,7 @@ pub const CASES: &[Case] = &[
         CHANNEL_IS_LATE,
     ),
     case("a content on a channel that is not open", || {
-        framed(3, 7, b"body")
+        frame(3, 7, b"body")
     }),
     case("an unexpected close-ok", || {
         method(1, &Method::new("channel.close-ok"))
@@ -231,12 +224,10 @@ pub const CASES: &[Case] = &[
         joined(&[
             method(0, &Method::new("connection.close").num("code", 200)),
             method(1, &Method::new("basic.qos")),
-            framed(1, 1, &[1]),
+            frame(1, 1, &[1]),
         ])
     }),
-    case("a second protocol header", || {
-        b"AMQP\x00\x00\x09\x01".to_vec()
-    }),
+    case("a second protocol header", || PROTOCOL_HEADER.to_vec()),
 ];
 
 /// Runs a case on both brokers, and returns the responses of the oracle and of Leveret. A slow broker can seem silent, so a case that
@@ -260,16 +251,16 @@ pub fn compare_responses(
 /// Runs a case and returns the broker's responses as text.
 fn responses(address: &Address, case: &Case) -> Result<Vec<String>, String> {
     let mut timeout = Duration::from_secs(5);
-    let mut client = Client::open(address)?;
+    let mut client = address.connect()?;
     client.send(1, &Method::new("channel.open"))?;
     let mut responses = Vec::new();
-    drop(client.receive(timeout));
+    drop(client.receive_within(timeout));
     let flow = Method::new("channel.flow").bit("active", true);
     // Writes fail if the broker has already closed the connection. Its response is read below.
-    drop(client.raw(&(case.bytes)()));
+    drop(client.send_bytes(&(case.bytes)()));
     drop(client.send(1, &flow));
     loop {
-        match client.receive(timeout) {
+        match client.receive_within(timeout) {
             Some(Incoming::Method(channel, mut method, _)) => {
                 known::normalize(&mut method, &mut Properties::default());
                 responses.push(format!("{channel} {method}"));
@@ -285,7 +276,7 @@ fn responses(address: &Address, case: &Case) -> Result<Vec<String>, String> {
                     break;
                 }
             }
-            Some(Incoming::End(_)) => {
+            Some(Incoming::End(_) | Incoming::Malformed(_)) => {
                 responses.push("the socket ends".into());
                 break;
             }

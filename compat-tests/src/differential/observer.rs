@@ -9,7 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::client::{Address, Client, Incoming};
+use super::client::{Address, Client};
+use raw_amqp::Incoming;
 use raw_amqp::method::Method;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,7 +41,7 @@ impl Observer {
     /// If the connection cannot be opened.
     pub fn new(address: &Address) -> Result<Self, String> {
         Ok(Self {
-            client: Client::open(address)?,
+            client: address.connect()?,
             address: address.clone(),
             open: false,
             queues: BTreeMap::new(),
@@ -107,7 +108,7 @@ impl Observer {
     }
 
     fn await_response(&mut self, name: &str) -> Result<Method, QueueState> {
-        match self.client.receive(TIMEOUT) {
+        match self.client.receive_within(TIMEOUT) {
             Some(Incoming::Method(1, method, _)) if method.name() == name => Ok(method),
             Some(Incoming::Method(1, method, _)) if method.name() == "channel.close" => {
                 drop(self.client.send(1, &Method::new("channel.close-ok")));
@@ -119,14 +120,16 @@ impl Observer {
                 })
             }
             Some(Incoming::Method(_, method, _)) => Err(self.reconnect(method.to_string())),
-            Some(Incoming::End(reason)) => Err(self.reconnect(reason)),
+            Some(Incoming::End(reason) | Incoming::Malformed(reason)) => {
+                Err(self.reconnect(reason))
+            }
             None => Err(self.reconnect(format!("{name} did not come"))),
         }
     }
 
     fn reconnect(&mut self, reason: String) -> QueueState {
         self.open = false;
-        if let Ok(client) = Client::open(&self.address) {
+        if let Ok(client) = self.address.connect() {
             self.client = client;
         }
         QueueState::Unexpected(reason)
@@ -178,7 +181,7 @@ impl Observer {
             self.client
                 .send(1, &Method::new("channel.close").num("code", 200)),
         );
-        while let Some(Incoming::Method(_, method, _)) = self.client.receive(TIMEOUT) {
+        while let Some(Incoming::Method(_, method, _)) = self.client.receive_within(TIMEOUT) {
             if method.name().starts_with("channel.close") {
                 break;
             }

@@ -12,11 +12,12 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use super::client::{Address, Client, Incoming};
+use super::client::{Address, Client};
 use super::known;
 use super::names::Names;
 use super::observer::Observer;
 use super::program::{Action, ChannelRef, Settlement, Step, TagChoice, body_text};
+use raw_amqp::Incoming;
 use raw_amqp::method::{Method, Properties};
 use raw_amqp::value::Value;
 
@@ -317,7 +318,7 @@ impl Side {
             .is_none_or(|link| link.ended)
         {
             self.connections[place.connection] = Some(Connection {
-                client: Client::open(&self.address)?,
+                client: self.address.connect()?,
                 channels: BTreeMap::new(),
                 ended: false,
             });
@@ -384,15 +385,15 @@ impl Side {
         let deadline = Instant::now() + timeout;
         loop {
             let Some(link) = self.connections[place.connection]
-                .as_ref()
+                .as_mut()
                 .filter(|link| !link.ended)
             else {
                 return true;
             };
             let left = deadline.saturating_duration_since(Instant::now());
-            match link.client.receive(left) {
+            match link.client.receive_within(left) {
                 None => return false,
-                Some(Incoming::End(reason)) => {
+                Some(Incoming::End(reason) | Incoming::Malformed(reason)) => {
                     self.end_connection(place.connection);
                     self.record(format!("{} connection", place.connection), reason);
                     return true;

@@ -18,7 +18,7 @@ use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Consumer, PublisherConfirm};
 use serde_json::Value;
 
-use crate::common::raw::RawClient;
+use crate::common::raw::{BLOCKED, RawClient, UNBLOCKED};
 use crate::common::{channel_with_queue, connect, persistent};
 
 /// The timeout for every condition. It allows for a busy host.
@@ -289,7 +289,7 @@ async fn a_disk_alarm_blocks_only_the_publishers_whose_queue_cannot_move() {
             .then_some(())
     });
     stuck.publish("rewind", b"waits");
-    stuck.expect((10, 60));
+    stuck.expect(BLOCKED);
     assert_eq!(publish(&free, "free", 100..200).await.len(), 100);
     let mut consumer = consume(&free, "free").await;
     assert_eq!(
@@ -300,7 +300,7 @@ async fn a_disk_alarm_blocks_only_the_publishers_whose_queue_cannot_move() {
     cluster
         .run_tool(0, "rabbitmqctl set_disk_free_limit 1MB")
         .unwrap();
-    stuck.expect((10, 61));
+    stuck.expect(UNBLOCKED);
     stuck.wait_confirmed(1);
 }
 

@@ -78,7 +78,7 @@ async fn disk_alarm_blocks_publishers_until_space_is_freed_and_loses_nothing() {
 
     publisher.publish("alarmed", b"m10");
     let blocked = publisher.expect(BLOCKED);
-    assert_eq!(blocked.arguments, b"\x0blow on disk");
+    assert_eq!(blocked.text_of("reason"), "low on disk");
     for body in numbered(11, 30) {
         publisher.publish("alarmed", &body);
     }
@@ -101,7 +101,7 @@ async fn disk_alarm_blocks_publishers_until_space_is_freed_and_loses_nothing() {
     assert_eq!(drain_bodies(&channel, "alarmed").await, numbered(10, 30));
     assert_eq!(drain_bodies(&channel, "silent").await, numbered(0, 20));
     publisher.publish("alarmed", b"after");
-    assert_eq!(publisher.expect(ACK).arguments[..8], 21_u64.to_be_bytes());
+    assert_eq!(publisher.expect(ACK).num_of("tag"), 21);
     wait_for_alarm_state(&broker, "disk", "cleared");
 }
 
@@ -158,7 +158,7 @@ async fn memory_alarm_blocks_publishers_but_not_consumers() {
     let mut publisher = RawClient::connect(broker.amqp_port(), true);
     publisher.publish("short", b"m10");
     let blocked = publisher.expect(BLOCKED);
-    assert_eq!(blocked.arguments, b"\x0dlow on memory");
+    assert_eq!(blocked.text_of("reason"), "low on memory");
     publisher.publish("short", b"m11");
     let connection = connect(broker.url()).await;
     let channel = channel_with_queue(&connection, "short", FieldTable::default()).await;
@@ -229,11 +229,11 @@ fn publish_until_blocked(publisher: &mut RawClient, mut sent: u64) -> u64 {
         publisher.publish("nowhere", b"m");
         sent += 1;
         let response = publisher.poll(RESPONSE_TIMEOUT).expect("an answer in time");
-        if response.id == BLOCKED {
-            assert_eq!(response.arguments, b"\x0dlow on memory");
+        if response.name() == BLOCKED {
+            assert_eq!(response.text_of("reason"), "low on memory");
             return sent;
         }
-        assert_eq!(response.id, ACK, "{response:?}");
+        assert_eq!(response.name(), ACK, "{response}");
     }
     panic!("the publisher was not blocked");
 }

@@ -135,8 +135,7 @@ fn no_ack_consumer_that_dies_does_not_empty_a_non_durable_queue() {
     });
     drop(consumer);
     eventually(RESPONSE_TIMEOUT, || {
-        matches!(publisher.counts("work"), (ready, 0) if u64::from(ready) > MESSAGES / 2)
-            .then_some(())
+        matches!(publisher.counts("work"), (ready, 0) if ready > MESSAGES / 2).then_some(())
     });
 }
 
