@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// The controller's scheduling, as the responding node knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct BalanceReport {
     /// The controller's `leveret.cluster.balance`, unless the controller has not answered recently.
@@ -22,6 +23,7 @@ pub struct BalanceReport {
 
 /// The state and the load of a broker set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct SetBalance {
     /// The set's ID.
@@ -36,6 +38,7 @@ pub struct SetBalance {
 
 /// A broker set's load, averaged over the balance window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct SetLoad {
     /// Its utilisation in percent. It can exceed 100 if a capacity is configured.
@@ -50,6 +53,7 @@ pub struct SetLoad {
 
 /// The resources of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct NodeLoad {
     /// The node's name.
@@ -64,6 +68,7 @@ pub struct NodeLoad {
 
 /// A queue that the controller leaves where an operator has placed it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct PinnedQueue {
     /// Its virtual host.
@@ -76,6 +81,7 @@ pub struct PinnedQueue {
 
 /// A decision of the controller.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct Decision {
     /// Its time, in milliseconds since the Unix epoch.
@@ -86,6 +92,7 @@ pub struct Decision {
 
 /// One partition of a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct Partition {
     /// Its broker set.

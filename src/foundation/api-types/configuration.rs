@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// The effective value of one configuration key. Secrets are redacted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct ConfigurationRow {
     /// The key.

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// The diagnosis of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct DoctorReport {
     /// `ok`, or the name of the worst severity.
@@ -26,6 +27,7 @@ pub struct DoctorReport {
 
 /// One entry for all findings about lost quorums and unreachable nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct OutageSummary {
     /// The unreachable nodes, and the Raft groups that have no quorum.
@@ -70,6 +72,7 @@ impl DoctorReport {
 
 /// The severity of a finding. The worst sorts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
     /// Clients are blocked, or soon will be.
@@ -81,6 +84,7 @@ pub enum Severity {
 
 /// The category of a finding, used as a label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(rename_all = "snake_case")]
 pub enum FindingKind {
     /// A broker set or the topology has no leader.
@@ -189,6 +193,7 @@ impl FindingKind {
 
 /// A problem that was detected.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct Finding {
     /// Its severity.
     pub severity: Severity,

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// An access key, without its secret.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct AccessKeyRow {
     /// The access key ID.
@@ -20,6 +21,7 @@ pub struct AccessKeyRow {
 
 /// The response that creates an access key. No other response contains the secret.
 #[derive(Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct CreatedAccessKey {
     /// The new key.

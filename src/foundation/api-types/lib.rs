@@ -12,9 +12,12 @@ pub mod login_test;
 pub mod messages;
 pub mod migration;
 pub mod rabbitmq;
+pub mod rows;
 pub mod sets;
 pub mod shovels;
 pub mod status;
 #[cfg(test)]
 mod test;
 pub mod tier;
+#[cfg(test)]
+mod typescript_test;

@@ -6,6 +6,7 @@ use crate::balance::SetLoad;
 
 /// A broker set, or the topology.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct SetStatus {
     /// The set's ID. The topology has 0.
@@ -45,6 +46,7 @@ pub struct SetStatus {
 
 /// The disk space of one replica of a broker set, or a queue's share of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct DiskBytes {
     /// The space of the messages that are still needed.
@@ -65,6 +67,7 @@ impl std::ops::AddAssign for DiskBytes {
 
 /// A member of a broker set.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct MemberStatus {
     /// The node's name, unless the node has left the cluster.

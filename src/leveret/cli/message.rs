@@ -7,6 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use leveret::config::Config;
 use leveret_api_types::messages::MessagePage;
+use leveret_api_types::rows::QueueRow;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -185,36 +186,33 @@ pub fn get(
     let messages = success_body(api_request(config, "POST", &path, &request)?)?;
     let messages = messages.as_array().map(Vec::as_slice).unwrap_or_default();
     if messages.is_empty() {
-        let path = api_path(&["queues", vhost, queue]) + "?disable_stats=true";
-        let details = api_request(config, "GET", &path, &Value::Null)?.value;
-        if details["paused"] == true {
+        let path = api_path(&["queues", vhost, queue]);
+        let fetch = |query: &str| {
+            let response = api_request(config, "GET", &format!("{path}{query}"), &Value::Null);
+            response.map(|response| decode::<QueueRow>(&response.value).unwrap_or_default())
+        };
+        let row = fetch("?disable_stats=true")?;
+        if row.paused {
             return Err(format!(
                 "queue '{queue}' is paused; `leveret resume` restarts its deliveries"
             ));
         }
-        let mut partitions = details["partitions"].as_array().into_iter().flatten();
-        if let Some(lost) = partitions.find(|partition| partition["available"] == false) {
+        let partitions = row.details.unwrap_or_default().partitions;
+        if let Some(lost) = partitions.iter().find(|partition| !partition.available) {
             return Err(format!(
                 "queue '{queue}' has no message to deliver while broker set {} is unavailable",
-                lost["set"]
+                lost.set
             ));
         }
-        let counts = api_request(
-            config,
-            "GET",
-            &api_path(&["queues", vhost, queue]),
-            &Value::Null,
-        )?
-        .value;
-        if let Some(limit) = counts["limited_by"].as_str() {
-            let filled = counts["limit_filled_for"].as_u64();
-            let filled = filled.map(|ms| {
+        let counts = fetch("")?.counts.unwrap_or_default();
+        if let Some(limit) = counts.limited_by {
+            let filled = counts.limit_filled_for.map(|ms| {
                 format!(
                     "; the same deliveries have filled that limit for {} s",
                     ms / 1000
                 )
             });
-            let (ready, filled) = (&counts["messages_ready"], filled.unwrap_or_default());
+            let (ready, filled) = (counts.messages_ready, filled.unwrap_or_default());
             return Err(format!(
                 "queue '{queue}' has {ready} ready messages, but {limit} holds them back{filled}"
             ));

@@ -2,13 +2,14 @@
 //!
 //! The report comes from the controller's last summary and the local topology, so it does not wait for another node.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::queue_stats::{self, QueueLocation};
 use super::{ApiResponse, Context, HandlerResult};
 use leveret_api_types::balance::{
     BalanceReport, Decision, NodeLoad, Partition, PinnedQueue, SetBalance, SetLoad,
 };
+use leveret_api_types::rows::{QueueDetails, QueueMove};
 use leveret_control::{Cluster, SetState, part_state_name};
 use leveret_topology::{FailoverMode, QueueRecord};
 
@@ -115,33 +116,24 @@ pub async fn partitions(context: &Context, record: &QueueRecord) -> Vec<Partitio
     rows.collect()
 }
 
-/// Adds a queue's placement to its details.
-pub fn add_to_queue_row(
-    context: &Context,
-    row: &mut Value,
-    record: &QueueRecord,
-    partitions: &[Partition],
-) {
+/// Returns the details of a queue that describe its placement.
+pub fn queue_placement(context: &Context, record: &QueueRecord) -> QueueDetails {
     let cluster = &context.node().cluster;
-    let (pinned, scheduling) = cluster.topology().read(|topology| {
-        (
-            topology.scheduling().is_pinned(record.id),
-            cluster.reports().queue_scheduling(topology, record),
-        )
-    });
-    row["partitions"] = json!(partitions);
-    if let Some(transfer) = cluster
-        .topology()
-        .read(|topology| topology.transfers().get(record.id))
-    {
-        row["move"] = json!({"to": transfer.to.0, "copied_bytes": transfer.copied_bytes, "total_bytes": transfer.total_bytes});
-    }
-    if let Some(zone) = cluster
-        .topology()
-        .read(|topology| topology.home_zone_of(record))
-    {
-        row["home_zone"] = json!(zone);
-    }
-    row["pinned"] = json!(pinned);
-    row["failover"] = json!(failover_name(scheduling.failover));
+    cluster.topology().read(|topology| {
+        let scheduling = cluster.reports().queue_scheduling(topology, record);
+        QueueDetails {
+            r#move: topology
+                .transfers()
+                .get(record.id)
+                .map(|transfer| QueueMove {
+                    to: transfer.to.0,
+                    copied_bytes: transfer.copied_bytes,
+                    total_bytes: transfer.total_bytes,
+                }),
+            home_zone: topology.home_zone_of(record),
+            pinned: topology.scheduling().is_pinned(record.id),
+            failover: failover_name(scheduling.failover).to_owned(),
+            ..QueueDetails::default()
+        }
+    })
 }

@@ -12,6 +12,7 @@ use super::request::{JsonBody, quote};
 use super::{ApiResponse, Context, HandlerResult, json as values};
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::{table_from_bytes, table_to_bytes};
+use leveret_api_types::rows::BindingRow;
 use leveret_topology::{BindingRef, Destination, Topology};
 
 /// Largest body of a new binding, as in RabbitMQ.
@@ -37,8 +38,9 @@ fn properties_key(routing_key: &str, arguments: &FieldTable) -> String {
 /// Returns a binding as it appears in exported definitions. The types of its arguments decide which headers match and which request
 /// unbinds it, so arguments that JSON cannot represent are also exported in AMQP's encoding.
 pub fn definition(binding: &BindingRef<'_>) -> Value {
-    let (mut row, arguments) = (fields(binding), binding.arguments());
-    let read = row["arguments"].as_object().map(values::to_table);
+    let (row, arguments) = (fields(binding), binding.arguments());
+    let read = row.arguments.as_object().map(values::to_table);
+    let mut row = json!(row);
     if read.and_then(Result::ok).as_ref() != Some(&arguments)
         && let Ok(bytes) = table_to_bytes(&arguments)
     {
@@ -57,23 +59,29 @@ pub fn imported_arguments(row: &JsonBody) -> Result<FieldTable, ApiError> {
     }
 }
 
-fn fields(binding: &BindingRef<'_>) -> Value {
-    json!({
-        "source": binding.source,
-        "vhost": binding.vhost,
-        "destination": binding.destination,
-        "destination_type": if binding.to_queue { "queue" } else { "exchange" },
-        "routing_key": binding.routing_key,
-        "arguments": values::from_table(&binding.arguments()),
-    })
+fn fields(binding: &BindingRef<'_>) -> BindingRow {
+    let kind = if binding.to_queue {
+        "queue"
+    } else {
+        "exchange"
+    };
+    BindingRow {
+        source: binding.source.to_owned(),
+        vhost: binding.vhost.to_owned(),
+        destination: binding.destination.to_owned(),
+        destination_type: kind.to_owned(),
+        routing_key: binding.routing_key.to_owned(),
+        arguments: values::from_table(&binding.arguments()),
+        properties_key: None,
+    }
 }
 
 /// Returns a binding as it appears in listings.
 fn row(binding: &BindingRef<'_>) -> Value {
-    let arguments = &binding.arguments();
-    let mut row = fields(binding);
-    row["properties_key"] = json!(properties_key(binding.routing_key, arguments));
-    row
+    json!(BindingRow {
+        properties_key: Some(properties_key(binding.routing_key, &binding.arguments())),
+        ..fields(binding)
+    })
 }
 
 fn rows(context: &Context, keep: impl Fn(&BindingRef<'_>) -> bool) -> Vec<Value> {

@@ -17,6 +17,7 @@ use super::node_query::NodeQuery;
 use super::peers::{self, ClientFilter, ClientKey};
 use super::samples::{MESSAGES, SampledObject, messages};
 use super::{Api, ApiResponse, Context, HandlerResult, connections, json as values, list};
+use leveret_api_types::rows::{ChannelRow, ConsumerChannel, ConsumerRow, QueueName};
 use leveret_base::{Clock, ConsumerId, HashMap, QueueId, SessionId, SetId, WallClock};
 use leveret_core::{ChannelMeter, ChannelView, Client, ConnectionDetails, ConsumerView};
 use leveret_topology::QueueRecord;
@@ -93,13 +94,12 @@ pub async fn rows(
                 let consumers = view.consumers.iter();
                 consumers.map(move |one| consumer_row(api, client, view, one))
             });
-            row["consumer_details"] = consumers.collect();
-            row["publishes"] = json!([]);
-            row["deliveries"] = json!([]);
+            row.consumer_details = Some(consumers.collect());
+            (row.publishes, row.deliveries) = (Some(Vec::new()), Some(Vec::new()));
         }
         Some(row)
     });
-    rows.map(|row| row.unwrap_or(Value::Null)).collect()
+    rows.map(|row| json!(row)).collect()
 }
 
 fn row(
@@ -108,43 +108,35 @@ fn row(
     meter: &ChannelMeter,
     view: Option<&ChannelView>,
     ranges: SampleRanges,
-) -> Value {
+) -> ChannelRow {
     let state = view.map(|view| &view.state);
     let uncommitted = state.map_or((0, 0), |state| state.uncommitted);
-    let mut row = json!({
-        "name": name(client, meter.number),
-        "number": meter.number,
-        "vhost": &*client.vhost,
-        "user": &*client.user,
-        "user_who_performed_action": &*client.user,
-        "node": api.names.node,
-        "state": "running",
-        "connection_details": {
-            "name": client.name(),
-            "peer_host": client.peer.ip().to_string(),
-            "peer_port": client.peer.port(),
-        },
-        "consumer_count": view.map_or(0, |view| view.consumers.len()),
-        "confirm": state.is_some_and(|state| state.confirm),
-        "transactional": state.is_some_and(|state| state.transactional),
-        "prefetch_count": state.map_or(0, |state| state.prefetch),
-        "global_prefetch_count": state.map_or(0, |state| state.global_prefetch),
-        "messages_unacknowledged": meter.unacked.load(Ordering::Relaxed),
-        "messages_unconfirmed": meter.unconfirmed.load(Ordering::Relaxed),
-        "messages_uncommitted": uncommitted.0,
-        "acks_uncommitted": uncommitted.1,
-        "pending_raft_commands": 0,
-        "cached_segments": 0,
-        "reductions": 0,
-        "reductions_details": {"rate": 0.0},
-    });
-    let object = SampledObject::Channel(client.session, meter.number);
+    let (object, samples) = (
+        SampledObject::Channel(client.session, meter.number),
+        &api.samples,
+    );
     let counts = messages(&meter.counts.read());
-    let table = api
-        .samples
-        .table(&object, (&MESSAGES, 0), &counts, ranges.msg_rates);
-    row["message_stats"] = Value::Object(table);
-    row
+    ChannelRow {
+        name: name(client, meter.number),
+        number: meter.number,
+        vhost: client.vhost.to_string(),
+        user: client.user.to_string(),
+        user_who_performed_action: client.user.to_string(),
+        node: api.names.node.clone(),
+        state: "running".to_owned(),
+        connection_details: connections::name_of(client),
+        consumer_count: view.map_or(0, |view| view.consumers.len()),
+        confirm: state.is_some_and(|state| state.confirm),
+        transactional: state.is_some_and(|state| state.transactional),
+        prefetch_count: state.map_or(0, |state| state.prefetch),
+        global_prefetch_count: state.map_or(0, |state| state.global_prefetch),
+        messages_unacknowledged: meter.unacked.load(Ordering::Relaxed),
+        messages_unconfirmed: meter.unconfirmed.load(Ordering::Relaxed),
+        messages_uncommitted: uncommitted.0,
+        acks_uncommitted: uncommitted.1,
+        message_stats: samples.table(&object, &MESSAGES, &counts, ranges.msg_rates),
+        ..ChannelRow::default()
+    }
 }
 
 fn record(api: &Api, id: QueueId) -> Option<QueueRecord> {
@@ -191,7 +183,7 @@ fn ack_rate(api: &Api, client: &Client, channel: &ChannelView) -> Option<f64> {
         meter.counts.read(),
     );
     let counts = messages(&counts);
-    let table = api.samples.table(&object, (&MESSAGES, 0), &counts, None);
+    let table = api.samples.table(&object, &MESSAGES, &counts, None);
     table.get("ack_details")?["rate"].as_f64()
 }
 
@@ -200,7 +192,7 @@ fn consumer_row(
     client: &Client,
     channel: &ChannelView,
     consumer: &ConsumerView,
-) -> Value {
+) -> ConsumerRow {
     let number = channel.state.number;
     let record = record(api, consumer.queue);
     let single = record
@@ -225,29 +217,29 @@ fn consumer_row(
     let (vhost, queue) = record.map_or_else(Default::default, |record| {
         (record.vhost.to_string(), record.name)
     });
-    json!({
-        "consumer_tag": consumer.tag,
-        "active": is_active,
-        "activity_status": status,
-        "ack_required": !consumer.no_ack,
-        "exclusive": consumer.exclusive,
-        "prefetch_count": consumer.prefetch,
-        "arguments": values::from_table(&consumer.arguments),
-        "consumer_timeout": consumer.visibility.or(timeout).unwrap_or_default().0,
-        "queue": {"name": queue, "vhost": vhost},
-        "messages_unacknowledged": unsettled,
-        "oldest_unacknowledged_age": age,
-        "ack_rate": ack_rate(api, client, channel),
-        "channel_details": {
-            "name": name(client, number),
-            "number": number,
-            "user": &*client.user,
-            "connection_name": client.name(),
-            "peer_host": client.peer.ip().to_string(),
-            "peer_port": client.peer.port(),
-            "node": api.names.node,
+    ConsumerRow {
+        consumer_tag: consumer.tag.clone(),
+        active: is_active,
+        activity_status: status.to_owned(),
+        ack_required: !consumer.no_ack,
+        exclusive: consumer.exclusive,
+        prefetch_count: consumer.prefetch,
+        arguments: values::from_table(&consumer.arguments),
+        consumer_timeout: consumer.visibility.or(timeout).unwrap_or_default().0,
+        queue: QueueName { name: queue, vhost },
+        messages_unacknowledged: unsettled,
+        oldest_unacknowledged_age: age,
+        ack_rate: ack_rate(api, client, channel),
+        channel_details: ConsumerChannel {
+            name: name(client, number),
+            number,
+            user: client.user.to_string(),
+            connection_name: client.name(),
+            peer_host: client.peer.ip().to_string(),
+            peer_port: client.peer.port(),
+            node: api.names.node.clone(),
         },
-    })
+    }
 }
 
 /// Returns this node's consumers that match the filter, for one queue or for all.
@@ -258,7 +250,8 @@ pub async fn consumers(api: &Api, filter: &ClientFilter, queue: Option<u64>) -> 
         for channel in &details.channels {
             let consumers = channel.consumers.iter();
             let wanted = consumers.filter(|one| queue.is_none_or(|queue| one.queue.0 == queue));
-            rows.extend(wanted.map(|one| (one.id.0, consumer_row(api, client, channel, one))));
+            let row = |one| json!(consumer_row(api, client, channel, one));
+            rows.extend(wanted.map(|one| (one.id.0, row(one))));
         }
     }
     rows
@@ -268,18 +261,14 @@ async fn cluster_consumers(
     context: &Context,
     filter: &ClientFilter,
     queue: Option<QueueId>,
-) -> Vec<Value> {
+) -> Vec<ConsumerRow> {
     let request = NodeQuery::Consumers {
         filter: filter.clone(),
         queue: queue.map(|queue| queue.0),
     };
-    let mut rows = Vec::new();
-    for (_, _, response) in peers::query_all(context, &request).await {
-        if let Value::Array(more) = response {
-            rows.extend(more);
-        }
-    }
-    rows
+    let responses = peers::query_all(context, &request).await.into_iter();
+    let rows = responses.filter_map(|(.., rows)| serde_json::from_value::<Vec<_>>(rows).ok());
+    rows.flatten().collect()
 }
 
 /// Lists every consumer that the user may see.
@@ -291,13 +280,11 @@ pub async fn list_consumers(context: &Context) -> HandlerResult {
     let filter = peers::visibility_filter(context, context.vhost_filter());
     let rows = cluster_consumers(context, &filter, None).await;
     if context.request.parameter("page").is_none() {
-        return context.list_response(rows);
+        return context.list_response(rows.iter().map(|row| json!(row)).collect());
     }
     let named = rows.into_iter().map(|row| {
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let (queue, tag) = (&row["queue"], text(&row["consumer_tag"]));
-        let name = format!("{} {tag}", text(&queue["name"]));
-        (text(&queue["vhost"]), name, row)
+        let name = format!("{} {}", row.queue.name, row.consumer_tag);
+        (row.queue.vhost.clone(), name, json!(row))
     });
     let name: fn(&(String, String, Value)) -> (&str, &str) = |(vhost, name, _)| (vhost, name);
     let page = list::select(&context.request, named.collect(), name)?;
@@ -308,7 +295,7 @@ pub async fn list_consumers(context: &Context) -> HandlerResult {
 }
 
 /// Returns a queue's consumers on all nodes.
-pub async fn consumers_of(context: &Context, record: &QueueRecord) -> Vec<Value> {
+pub async fn consumers_of(context: &Context, record: &QueueRecord) -> Vec<ConsumerRow> {
     let filter = ClientFilter {
         vhost: Some(record.vhost.to_string()),
         ..ClientFilter::default()

@@ -14,6 +14,7 @@ use super::node_query::NodeQuery;
 use super::peers::{self, ClientFilter, ClientKey, ClientKind};
 use super::samples::{BYTES, SampledObject, bytes};
 use super::{Api, ApiResponse, Context, HandlerResult, channels, json as values};
+use leveret_api_types::rows::{ConnectionName, ConnectionRow};
 use leveret_base::{NodeId, SessionId};
 use leveret_core::Client;
 
@@ -125,7 +126,7 @@ pub fn key(api: &Api, client: &Client, number: u16, name: String) -> ClientKey {
 pub fn rows(api: &Api, wanted: &[(SessionId, u16)], ranges: SampleRanges) -> Vec<Value> {
     let rows = wanted.iter();
     rows.map(|(session, _)| match api.node.clients.get(*session) {
-        Some(client) => row(api, &client, ranges),
+        Some(client) => json!(row(api, &client, ranges)),
         None => Value::Null,
     })
     .collect()
@@ -271,83 +272,61 @@ pub async fn list_for_user(context: &Context, user: &str) -> HandlerResult {
     context.list_response(rows.collect())
 }
 
-pub(super) fn row(api: &Api, client: &Client, ranges: SampleRanges) -> Value {
+pub fn name_of(client: &Client) -> ConnectionName {
+    ConnectionName {
+        name: client.name(),
+        peer_host: client.peer.ip().to_string(),
+        peer_port: client.peer.port(),
+    }
+}
+
+pub(super) fn row(api: &Api, client: &Client, ranges: SampleRanges) -> ConnectionRow {
     let blocked = client.blocked.load(Ordering::Relaxed);
-    let mut row = json!({
-        "name": client.name(),
-        "vhost": &*client.vhost,
-        "user": &*client.user,
-        "user_who_performed_action": &*client.user,
-        "node": api.names.node,
-        "protocol": if client.internal { "Direct 0-9-1" } else { client.protocol },
-        "type": if client.internal { "direct" } else { "network" },
-        "state": if blocked { "blocked" } else { "running" },
-        "held": client.held(),
-        "connected_at": client.connected_at.0,
-        "host": client.local.ip().to_string(),
-        "port": client.local.port(),
-        "peer_host": client.peer.ip().to_string(),
-        "peer_port": client.peer.port(),
-        "ssl": client.tls.is_some(),
-        "auth_mechanism": client.mechanism,
-        "timeout": client.heartbeat_s,
-        "frame_max": client.frame_max,
-        "channel_max": client.channel_max,
-        "channels": client.channels.load(Ordering::Relaxed),
-    });
-    row["client_properties"] = values::from_table(&client.properties());
-    if let Some(client_id) = row["client_properties"]
-        .get("client_id")
-        .filter(|_| client.protocol.contains("MQTT"))
-        .cloned()
-    {
-        row["client_id"] = client_id;
-    }
-    if let Some(container_id) = row["client_properties"]
-        .get("container_id")
-        .filter(|_| client.protocol.ends_with("1-0"))
-        .cloned()
-    {
-        row["container_id"] = container_id;
-    }
+    let (protocol, kind) = match client.internal {
+        true => ("Direct 0-9-1", "direct"),
+        false => (client.protocol, "network"),
+    };
+    let properties = values::from_table(&client.properties());
+    let property = |name, applies: bool| properties.get(name).filter(|_| applies).cloned();
     let tls = client.tls.as_deref();
     let peer = tls.and_then(|tls| tls.peer.as_ref());
-    for (key, value) in [
-        ("ssl_protocol", tls.map(|tls| tls.version)),
-        ("ssl_key_exchange", tls.map(|tls| tls.suite[0].as_str())),
-        ("ssl_cipher", tls.map(|tls| tls.suite[1].as_str())),
-        ("ssl_hash", tls.map(|tls| tls.suite[2].as_str())),
-        ("peer_cert_subject", peer.map(|peer| peer.subject.as_str())),
-        ("peer_cert_issuer", peer.map(|peer| peer.issuer.as_str())),
-        (
-            "peer_cert_serial_number",
-            peer.map(|peer| peer.serial.as_str()),
-        ),
-        (
-            "peer_cert_validity",
-            peer.map(|peer| peer.validity.as_str()),
-        ),
-    ] {
-        row[key] = json!(value);
+    let (object, samples) = (SampledObject::Connection(client.session), &api.samples);
+    ConnectionRow {
+        name: client.name(),
+        vhost: client.vhost.to_string(),
+        user: client.user.to_string(),
+        user_who_performed_action: client.user.to_string(),
+        node: api.names.node.clone(),
+        protocol: protocol.to_owned(),
+        r#type: kind.to_owned(),
+        state: if blocked { "blocked" } else { "running" }.to_owned(),
+        held: client.held(),
+        connected_at: client.connected_at.0,
+        host: client.local.ip().to_string(),
+        port: client.local.port(),
+        peer_host: client.peer.ip().to_string(),
+        peer_port: client.peer.port(),
+        auth_mechanism: client.mechanism.clone(),
+        timeout: client.heartbeat_s,
+        frame_max: client.frame_max,
+        channel_max: client.channel_max,
+        channels: client.channels.load(Ordering::Relaxed),
+        client_id: property("client_id", client.protocol.contains("MQTT")),
+        container_id: property("container_id", client.protocol.ends_with("1-0")),
+        user_provided_name: property("connection_name", true),
+        client_properties: properties,
+        ssl: tls.is_some(),
+        ssl_protocol: tls.map(|tls| tls.version.to_owned()),
+        ssl_key_exchange: tls.map(|tls| tls.suite[0].clone()),
+        ssl_cipher: tls.map(|tls| tls.suite[1].clone()),
+        ssl_hash: tls.map(|tls| tls.suite[2].clone()),
+        peer_cert_subject: peer.map(|peer| peer.subject.clone()),
+        peer_cert_issuer: peer.map(|peer| peer.issuer.clone()),
+        peer_cert_serial_number: peer.map(|peer| peer.serial.clone()),
+        peer_cert_validity: peer.map(|peer| peer.validity.clone()),
+        recv_cnt: client.reads.load(Ordering::Relaxed),
+        send_cnt: client.writes.load(Ordering::Relaxed),
+        sampled: samples.table(&object, &BYTES, &bytes(client), ranges.data_rates),
+        ..ConnectionRow::default()
     }
-    let more = json!({
-        "recv_cnt": client.reads.load(Ordering::Relaxed),
-        "send_cnt": client.writes.load(Ordering::Relaxed),
-        "send_pend": 0,
-        "reductions": 0,
-        "reductions_details": {"rate": 0.0},
-    });
-    let object = SampledObject::Connection(client.session);
-    let range = ranges.data_rates;
-    let rates = api
-        .samples
-        .table(&object, (&BYTES, 0), &bytes(client), range);
-    if let (Some(row), Value::Object(more)) = (row.as_object_mut(), more) {
-        row.extend(more);
-        row.extend(rates);
-    }
-    if let Some(name) = row["client_properties"].get("connection_name").cloned() {
-        row["user_provided_name"] = name;
-    }
-    row
 }

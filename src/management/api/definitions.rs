@@ -130,7 +130,7 @@ fn objects(topology: &Topology, vhost: Option<&str>) -> Map<String, Value> {
     let exchanges = topology.vhost_table().exchanges();
     let exchanges =
         exchanges.filter(|exchange| in_scope(&exchange.vhost) && declared(&exchange.name));
-    let exchanges = exchanges.map(exchanges::definition);
+    let exchanges = exchanges.map(|exchange| json!(exchanges::definition(exchange)));
     let bindings = topology.bindings().all().filter(|binding| {
         let queue = topology.queue(binding.vhost, binding.destination);
         let has_destination = !binding.to_queue || queue.is_some_and(is_exported);

@@ -11,6 +11,7 @@ use super::node_query::NodeQuery;
 use super::queue_stats::{self, QueueLocation};
 use super::samples::{EXCHANGE, SampledObject};
 use super::{Api, ApiResponse, Context, HandlerResult, json as values, list, peers, put_response};
+use leveret_api_types::rows::ExchangeRow;
 use leveret_topology::{Exchange, ExchangeKind, delayed_queue};
 
 /// Converts a path segment to an exchange name. `amq.default` means the default exchange.
@@ -28,9 +29,8 @@ pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     let exchange = known.ok_or_else(ApiError::not_found)?;
     let mut rows = render_rows(context, &[exchange]).await;
     let mut row = rows.pop().ok_or_else(ApiError::not_found)?;
-    row["incoming"] = json!([]);
-    row["outgoing"] = json!([]);
-    context.object_response(row)
+    (row.incoming, row.outgoing) = (Some(Vec::new()), Some(Vec::new()));
+    context.object_response(json!(row))
 }
 
 pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult {
@@ -50,30 +50,30 @@ fn exists(context: &Context, vhost: &str, name: &str) -> bool {
 }
 
 /// Returns an exchange's definition, without statistics.
-pub fn definition(exchange: &Exchange) -> Value {
-    json!({
-        "name": &*exchange.name,
-        "vhost": &*exchange.vhost,
-        "type": exchange.kind.name(),
-        "durable": exchange.durable,
-        "auto_delete": exchange.auto_delete,
-        "internal": exchange.internal,
-        "arguments": values::from_table(&exchange.arguments),
-    })
+pub fn definition(exchange: &Exchange) -> ExchangeRow {
+    ExchangeRow {
+        name: exchange.name.to_string(),
+        vhost: exchange.vhost.to_string(),
+        r#type: exchange.kind.name().to_owned(),
+        durable: exchange.durable,
+        auto_delete: exchange.auto_delete,
+        internal: exchange.internal,
+        arguments: values::from_table(&exchange.arguments),
+        ..ExchangeRow::default()
+    }
 }
 
-fn row(exchange: &Exchange) -> Value {
-    let policy = exchange.effective.as_ref();
-    let mut row = definition(exchange);
-    if let Some(policy) = policy.and_then(|effective| effective.policy.as_ref()) {
-        row["policy"] = json!(policy);
+fn row(exchange: &Exchange) -> ExchangeRow {
+    let effective = exchange.effective.as_ref();
+    ExchangeRow {
+        policy: effective.and_then(|effective| effective.policy.clone()),
+        ..definition(exchange)
     }
-    row
 }
 
 /// Renders exchanges with their message statistics summed over all nodes.
-async fn render_rows(context: &Context, exchanges: &[Exchange]) -> Vec<Value> {
-    let mut rows: Vec<Value> = exchanges.iter().map(row).collect();
+async fn render_rows(context: &Context, exchanges: &[Exchange]) -> Vec<ExchangeRow> {
+    let mut rows: Vec<ExchangeRow> = exchanges.iter().map(row).collect();
     if context.request.is_set("disable_stats") {
         return rows;
     }
@@ -90,9 +90,9 @@ async fn render_rows(context: &Context, exchanges: &[Exchange]) -> Vec<Value> {
             let Some(stats) = response.get(at).filter(|stats| stats.is_object()) else {
                 continue;
             };
-            match row.get_mut("message_stats") {
+            match &mut row.message_stats {
                 Some(sum) => history::add(sum, stats),
-                None => row["message_stats"] = stats.clone(),
+                None => row.message_stats = Some(stats.clone()),
             }
         }
     }
@@ -100,8 +100,8 @@ async fn render_rows(context: &Context, exchanges: &[Exchange]) -> Vec<Value> {
 }
 
 /// Adds `messages_delayed` to the rows of delayed exchanges, as RabbitMQ's plugin does. It includes the due messages that wait for a queue.
-async fn add_delayed_counts(context: &Context, exchanges: &[Exchange], rows: &mut [Value]) {
-    let (rows, locations): (Vec<&mut Value>, Vec<QueueLocation>) =
+async fn add_delayed_counts(context: &Context, exchanges: &[Exchange], rows: &mut [ExchangeRow]) {
+    let (rows, locations): (Vec<&mut ExchangeRow>, Vec<QueueLocation>) =
         context.node().topology().read(|topology| {
             let delayed = rows
                 .iter_mut()
@@ -124,7 +124,7 @@ async fn add_delayed_counts(context: &Context, exchanges: &[Exchange], rows: &mu
         .zip(queue_stats::collect(context, &locations).await)
     {
         if !summary.unreachable {
-            row["messages_delayed"] = json!(summary.stats.delayed + summary.stats.dead_letters);
+            row.messages_delayed = Some(summary.stats.delayed + summary.stats.dead_letters);
         }
     }
 }
@@ -139,9 +139,10 @@ pub fn local_stats(api: &Api, rows: &[(String, String)], ranges: SampleRanges) -
             Arc::from(vhost.as_str()),
             Bytes::copy_from_slice(name.as_bytes()),
         );
-        let (names, range) = ((&EXCHANGE[..], 0), ranges.msg_rates);
-        let table = api.samples.table(&object, names, &values[..2], range);
-        Value::Object(table)
+        Value::Object(
+            api.samples
+                .table(&object, &EXCHANGE, &values, ranges.msg_rates),
+        )
     };
     rows.iter().map(row).collect()
 }
@@ -162,6 +163,7 @@ pub async fn list_all(context: &Context) -> HandlerResult {
     let name: fn(&Exchange) -> (&str, &str) = |exchange| (&exchange.vhost, &exchange.name);
     let chosen = list::select(&context.request, rows, name)?;
     let rows = render_rows(context, &chosen.rows).await;
+    let rows = rows.iter().map(|row| json!(row)).collect();
     let rows = chosen.pending.finish(&context.request, rows)?;
     Ok(ApiResponse::Json(rows))
 }

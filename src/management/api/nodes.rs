@@ -10,6 +10,7 @@ use super::error::ApiError;
 use super::history::SampleRanges;
 use super::node_query::NodeQuery;
 use super::{Api, Context, HandlerResult, overview, peers};
+use leveret_api_types::rows::{NodeProcess, NodeReport, NodeRow};
 use leveret_base::NodeId;
 use leveret_core::alarm;
 use leveret_topology::{NodeRecord, NodeState};
@@ -69,22 +70,23 @@ pub async fn list_all(context: &Context) -> HandlerResult {
     let records: Vec<NodeRecord> =
         topology.read(|topology| topology.members().nodes().cloned().collect());
     let memory = context.request.is_set("memory");
-    context.list_response(rows(context, &records, memory).await)
+    let rows = rows(context, &records, memory).await;
+    context.list_response(rows.iter().map(|row| json!(row)).collect())
 }
 
 pub async fn get(context: &Context, name: &str) -> HandlerResult {
     let row = row_by_name(context, name, context.request.is_set("memory")).await?;
-    context.object_response(row)
+    context.object_response(json!(row))
 }
 
 pub async fn get_memory(context: &Context, name: &str) -> HandlerResult {
     let row = row_by_name(context, name, true).await?;
-    context.object_response(json!({"memory": row["memory"]}))
+    context.object_response(json!({"memory": row.report.memory}))
 }
 
 pub async fn get_relative_memory(context: &Context, name: &str) -> HandlerResult {
     let row = row_by_name(context, name, true).await?;
-    context.object_response(json!({"memory": relative(&row["memory"])}))
+    context.object_response(json!({"memory": relative(&row.report.memory.unwrap_or_default())}))
 }
 
 /// Memory use by ETS table. Leveret has none.
@@ -93,7 +95,7 @@ pub async fn get_ets_memory(context: &Context, name: &str) -> HandlerResult {
     context.object_response(json!({"ets_tables_memory": {}}))
 }
 
-async fn row_by_name(context: &Context, name: &str, memory: bool) -> Result<Value, ApiError> {
+async fn row_by_name(context: &Context, name: &str, memory: bool) -> Result<NodeRow, ApiError> {
     let topology = &context.node().cluster.topology();
     let record = topology.read(|topology| {
         let mut nodes = topology.members().nodes();
@@ -105,7 +107,7 @@ async fn row_by_name(context: &Context, name: &str, memory: bool) -> Result<Valu
 }
 
 /// Renders these nodes. A node that does not respond is shown as not running.
-async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<Value> {
+async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<NodeRow> {
     let local_id = context.node().cluster.node();
     let request = NodeQuery::Node {
         memory,
@@ -131,28 +133,20 @@ async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<Va
             }
         };
         let running = details.is_some();
-        let mut row = json!({
-            "name": record.name,
-            "type": "disc",
-            "running": running,
-            "zone": layout.zone(record.id),
-            "role": layout.role(record.id).name(),
-            "being_drained": record.state != NodeState::Active || details.as_ref().is_some_and(|row| row["being_drained"] == true),
+        let report = details.and_then(|report| serde_json::from_value(report).ok());
+        let mut report = report.unwrap_or_else(|| NodeReport {
+            memory: memory.then(|| json!("not_available")),
+            ..NodeReport::default()
         });
-        match (row.as_object_mut(), details) {
-            (Some(row), Some(Value::Object(extra))) => {
-                row.extend(extra.into_iter().filter(|(key, _)| key != "being_drained"))
-            }
-            (Some(row), _) => {
-                row.insert("partitions".to_owned(), json!([]));
-                row.insert("enabled_plugins".to_owned(), json!([]));
-                if memory {
-                    row.insert("memory".to_owned(), json!("not_available"));
-                }
-            }
-            _ => {}
+        report.being_drained |= record.state != NodeState::Active;
+        NodeRow {
+            name: record.name.clone(),
+            r#type: "disc".to_owned(),
+            role: layout.role(record.id).name().to_owned(),
+            zone: layout.zone(record.id).map(str::to_owned),
+            running,
+            report,
         }
-        row
     };
     records.iter().map(row).collect()
 }
@@ -192,44 +186,24 @@ fn relative(memory: &Value) -> Value {
 
 /// Renders this node, for its own API and for peers.
 pub fn local_row(api: &Api, with_memory: bool, ranges: SampleRanges) -> Value {
-    let mut row = runtime_fields(api);
-    if let Some(row) = row.as_object_mut() {
-        row.extend(static_fields(api).as_object().cloned().unwrap_or_default());
-        row.extend(api.samples.churn(api, ranges));
-        row.extend(api.samples.gauges(api, ranges));
-        for name in LEGACY_IO_METRICS {
-            row.insert((*name).to_owned(), json!(0));
-            row.insert(format!("{name}_details"), json!({"rate": 0.0}));
-        }
-        if with_memory {
-            row.insert("memory".to_owned(), memory(api));
-        }
+    let mut sampled = api.samples.churn(api, ranges);
+    sampled.extend(api.samples.gauges(api, ranges));
+    for name in LEGACY_IO_METRICS {
+        sampled.insert((*name).to_owned(), json!(0));
+        sampled.insert(format!("{name}_details"), json!({"rate": 0.0}));
     }
-    row
-}
-
-fn runtime_fields(api: &Api) -> Value {
-    let alarms = api.node.alarms.own();
-    let uptime = u64::try_from(api.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-    json!({
-        "os_pid": std::process::id().to_string(),
-        "uptime": uptime,
-        "run_queue": 0,
-        "processors": std::thread::available_parallelism().map_or(1, usize::from),
-        "fd_total": super::super::metrics::max_fds(),
-        "sockets_total": 0,
-        "proc_total": 1_048_576,
-        "mem_limit": api.limits.memory_bytes(),
-        "being_drained": api.drained.load(Ordering::Relaxed),
-        "mem_alarm": alarms.memory,
-        "mem_calculation_strategy": "rss",
-        "disk_free_limit": api.limits.disk_free_bytes(),
-        "disk_free_alarm": alarms.disk,
+    json!(NodeReport {
+        being_drained: api.drained.load(Ordering::Relaxed),
+        partitions: Vec::new(),
+        enabled_plugins: plugins(api),
+        memory: with_memory.then(|| memory(api)),
+        process: Some(process(api)),
+        sampled,
     })
 }
 
 /// Returns the names of the RabbitMQ plugins whose features this node provides.
-fn plugins(api: &Api) -> Vec<&'static str> {
+fn plugins(api: &Api) -> Vec<String> {
     let is_running = |plugin: PluginListener| {
         api.listeners()
             .any(|one| plugin.listener_names().contains(&one.protocol))
@@ -237,11 +211,11 @@ fn plugins(api: &Api) -> Vec<&'static str> {
     let running = BUILT_IN_PLUGINS
         .iter()
         .filter(|(_, listener)| listener.is_none_or(is_running));
-    running.map(|(name, _)| *name).collect()
+    running.map(|(name, _)| (*name).to_owned()).collect()
 }
 
-fn static_fields(api: &Api) -> Value {
-    let names = &api.names;
+fn process(api: &Api) -> NodeProcess {
+    let (version, alarms) = (&api.names.version, api.node.alarms.own());
     let (config_files, log_files) = api
         .host
         .info(|about| (about.config_files.clone(), about.log_files.clone()));
@@ -250,25 +224,31 @@ fn static_fields(api: &Api) -> Value {
     let mechanisms: Vec<Value> = mechanisms
         .map(|name| json!({"name": name, "description": format!("SASL {name}"), "enabled": true}))
         .collect();
-    json!({
-        "rates_mode": "basic",
-        "net_ticktime": 60,
-        "db_dir": api.limits.data_dir.display().to_string(),
-        "config_files": config_files,
-        "log_files": log_files,
-        "enabled_plugins": plugins(api),
-        "applications": [{"name": "rabbit", "description": "RabbitMQ", "version": names.version}],
-        "exchange_types": overview::exchange_types(),
-        "auth_mechanisms": mechanisms,
-        "contexts": overview::contexts(api),
-        "partitions": [],
-        "cluster_links": [],
-        "metrics_gc_queue_length": {},
-        "ra_open_file_metrics": {},
-        "rabbitmq_version": names.version,
-        "leveret_version": env!("CARGO_PKG_VERSION"),
-        "erlang_version": ERLANG_VERSION,
-        "erlang_full_version": ERLANG_FULL_VERSION,
-        "crypto_lib_version": "",
-    })
+    let rabbit = json!({"name": "rabbit", "description": "RabbitMQ", "version": version});
+    NodeProcess {
+        os_pid: std::process::id().to_string(),
+        processors: std::thread::available_parallelism().map_or(1, usize::from),
+        uptime: u64::try_from(api.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+        fd_total: super::super::metrics::max_fds(),
+        proc_total: 1_048_576,
+        mem_limit: api.limits.memory_bytes(),
+        disk_free_limit: api.limits.disk_free_bytes(),
+        net_ticktime: 60,
+        mem_alarm: alarms.memory,
+        disk_free_alarm: alarms.disk,
+        mem_calculation_strategy: "rss".to_owned(),
+        rates_mode: "basic".to_owned(),
+        db_dir: api.limits.data_dir.display().to_string(),
+        config_files,
+        log_files,
+        applications: vec![rabbit],
+        auth_mechanisms: mechanisms,
+        exchange_types: overview::exchange_types(),
+        contexts: overview::contexts(api),
+        rabbitmq_version: version.clone(),
+        leveret_version: env!("CARGO_PKG_VERSION").to_owned(),
+        erlang_version: ERLANG_VERSION.to_owned(),
+        erlang_full_version: ERLANG_FULL_VERSION.to_owned(),
+        ..NodeProcess::default()
+    }
 }

@@ -6,6 +6,7 @@ use super::error::ApiError;
 use super::exchanges::name_from_path;
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult, put_response};
+use leveret_api_types::rows::{PermissionRow, TopicPermissionRow};
 use leveret_topology::{
     Pattern, Permission, Permissions, SettingsCommand, TopicPermissions, Topology, TopologyCommand,
     User,
@@ -157,12 +158,12 @@ fn has_user(context: &Context, user: &str) -> bool {
 
 /// Renders a user's permissions in a virtual host, for lists and definitions.
 pub fn row(user: &str, vhost: &str, permissions: &Permissions) -> Value {
-    json!({
-        "user": user,
-        "vhost": vhost,
-        "configure": permissions.pattern(Permission::Configure),
-        "write": permissions.pattern(Permission::Write),
-        "read": permissions.pattern(Permission::Read),
+    json!(PermissionRow {
+        user: user.to_owned(),
+        vhost: vhost.to_owned(),
+        configure: permissions.pattern(Permission::Configure).to_owned(),
+        write: permissions.pattern(Permission::Write).to_owned(),
+        read: permissions.pattern(Permission::Read).to_owned(),
     })
 }
 
@@ -172,12 +173,12 @@ pub fn topic_row(
     (vhost, exchange): &(String, String),
     permissions: &TopicPermissions,
 ) -> Value {
-    json!({
-        "user": user,
-        "vhost": vhost,
-        "exchange": exchange,
-        "write": permissions.write.source(),
-        "read": permissions.read.source(),
+    json!(TopicPermissionRow {
+        user: user.to_owned(),
+        vhost: vhost.clone(),
+        exchange: exchange.clone(),
+        write: permissions.write.source().to_owned(),
+        read: permissions.read.source().to_owned(),
     })
 }
 

@@ -9,6 +9,7 @@ use super::error::ApiError;
 use super::link_uris::{check_local_access, hide_passwords, unmask_uris, uris_of};
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult, json as values, limits, no_effect, put_response};
+use leveret_api_types::rows::PolicyRow;
 use leveret_base::text::mask_uri;
 use leveret_control::PolicyService;
 use leveret_core::deadline::allow_wait;
@@ -45,13 +46,13 @@ fn scope(context: &Context) -> PolicyScope {
 
 /// Renders a policy, for lists and definitions.
 pub fn row(policy: &Policy) -> Value {
-    json!({
-        "vhost": policy.vhost,
-        "name": policy.name,
-        "pattern": policy.pattern.source(),
-        "apply-to": policy.apply_to.name(),
-        "definition": values::from_table(&policy.definition),
-        "priority": policy.priority,
+    json!(PolicyRow {
+        vhost: policy.vhost.clone(),
+        name: policy.name.clone(),
+        pattern: policy.pattern.source().to_owned(),
+        apply_to: policy.apply_to.name().to_owned(),
+        definition: values::from_table(&policy.definition),
+        priority: policy.priority,
     })
 }
 

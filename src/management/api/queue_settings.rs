@@ -12,9 +12,7 @@ use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult, json as values};
 use leveret_amqp::FieldTable;
 use leveret_base::Timestamp;
-use leveret_topology::{
-    ACCOUNT_DIGITS, QueueRecord, TopologyCommand, format_account, parse_account,
-};
+use leveret_topology::{ACCOUNT_DIGITS, QueueRecord, TopologyCommand, parse_account};
 
 /// `PUT leveret/queues/VHOST/QUEUE/settings`.
 pub async fn put_settings(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
@@ -25,9 +23,13 @@ pub async fn put_settings(context: &Context, vhost: &str, queue: &str) -> Handle
     let (settings, tags) = parse_body(&body)?;
     let direct = context.direct(vhost);
     let record = direct.update_queue_settings(queue, settings, tags).await?;
-    let mut row = json!({});
-    add_to_row(&mut row, &record);
-    Ok(ApiResponse::Json(row))
+    let settings = &record.settings;
+    Ok(ApiResponse::Json(json!({
+        "settings": values::from_table(&settings.values),
+        "tags": settings.tags,
+        "created_at": known_time(settings.created),
+        "modified_at": known_time(settings.modified),
+    })))
 }
 
 /// Parses the settings and tags in a body.
@@ -60,20 +62,9 @@ pub fn parse_body(
     Ok((body.table("settings")?, tags))
 }
 
-/// Adds a queue's settings, tags and timestamps to its row.
-pub fn add_to_row(row: &mut Value, record: &QueueRecord) {
-    let metadata = &record.settings;
-    row["settings"] = values::from_table(&metadata.values);
-    row["tags"] = json!(metadata.tags);
-    for (name, time) in [
-        ("created_at", metadata.created),
-        ("modified_at", metadata.modified),
-    ] {
-        row[name] = match time {
-            Timestamp(0) => Value::Null,
-            Timestamp(time) => json!(time),
-        };
-    }
+/// Returns a time in ms, or `None` if it was not recorded.
+pub fn known_time(time: Timestamp) -> Option<u64> {
+    (time.0 != 0).then_some(time.0)
 }
 
 /// Adds a queue's settings, tags and pause, if it has any, to its exported definition.
@@ -93,11 +84,6 @@ pub fn add_to_definition(row: &mut Value, record: &QueueRecord) {
 /// Whether a queue definition has settings or tags.
 pub fn has_settings(row: &JsonBody) -> bool {
     row.get("settings").is_some() || matches!(row.get("tags"), Some(Value::Object(_)))
-}
-
-/// Formats an account ID as the HTTP APIs show it.
-pub fn account(account: Option<u64>) -> Value {
-    account.map_or(Value::Null, |account| json!(format_account(account)))
 }
 
 /// Returns the command that assigns the body's account ID to a virtual host, if the body has one.

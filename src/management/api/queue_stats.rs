@@ -384,15 +384,13 @@ fn local_samples(
     ranges: SampleRanges,
 ) -> Map<String, Value> {
     let mut all = Map::new();
-    for (names, from, range) in [
-        (&QUEUE[..], 0, ranges.msg_rates),
-        (&LENGTHS[..], QUEUE.len(), ranges.lengths),
+    let (flows, lengths) = values.split_at(QUEUE.len());
+    for (names, values, range) in [
+        (&QUEUE[..], flows, ranges.msg_rates),
+        (&LENGTHS[..], lengths, ranges.lengths),
     ] {
         if range.is_some() {
-            all.extend(
-                api.samples
-                    .table(object, (names, from), &values[from..], range),
-            );
+            all.extend(api.samples.table(object, names, values, range));
         }
     }
     all.retain(|_, details| {
@@ -414,13 +412,12 @@ fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
         dead_letters: number(0, 5)?,
         consumers: u32::try_from(number(0, 6)?).ok()?,
         active: number(0, 7).map(ConsumerId),
-        // Nodes of the first release do not send these values.
-        retained: number(0, 8).unwrap_or(0),
-        replayed: number(0, 9).unwrap_or(0),
+        retained: number(0, 8)?,
+        replayed: number(0, 9)?,
         reached_limit: number(0, 10)
             .and_then(|at| leveret_core::ReachedLimit::ALL.get(at as usize).copied()),
         limit_filled_at: number(0, 11).map(leveret_base::Timestamp),
-        dead_letter_bytes: number(0, 12).unwrap_or(0),
+        dead_letter_bytes: number(0, 12)?,
     };
     let flow = QueueCounters {
         published: number(1, 0)?,
@@ -430,21 +427,19 @@ fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
         got_auto: number(1, 4)?,
         redelivered: number(1, 5)?,
         acked: number(1, 6)?,
-        duplicates: number(1, 7).unwrap_or(0),
+        duplicates: number(1, 7)?,
+        // Nodes of release 0.5.0 do not send these values.
         discarded: std::array::from_fn(|at| row[1][8][at].as_u64().unwrap_or(0)),
         ..QueueCounters::default()
     };
     let rates = row.get(2)?.as_array()?.iter();
     let rates = rates.map(|rate| rate.as_f64().unwrap_or(0.0) as f32);
-    // Nodes of release 0.2.0 do not send these values.
-    let consumers = u64::from(stats.consumers);
     let capacity = ConsumerCapacity {
-        available: number(3, 0).unwrap_or(consumers),
-        active: number(3, 1).unwrap_or(consumers),
+        available: number(3, 0)?,
+        active: number(3, 1)?,
     };
-    // Nodes of release 0.3.0 do not send these values.
     let head_timestamp = row[8].as_u64();
-    let disk = serde_json::from_value(row[6].clone()).unwrap_or_default();
+    let disk = serde_json::from_value(row[6].clone()).ok()?;
     Some((
         (stats, flow, capacity, disk, head_timestamp),
         rates.collect(),

@@ -14,8 +14,12 @@ use super::queue_stats::{self, QueueLocation, QueueSummary};
 use super::row_filter::Condition;
 use super::samples::{LENGTHS, QUEUE, SampledObject};
 use super::{
-    Api, ApiResponse, Context, HandlerResult, Rows, balance, channels, history, json as values,
-    list, put_response, queue_settings, topics,
+    Api, ApiResponse, Context, HandlerResult, Rows, balance, channels, connections, history,
+    json as values, list, put_response, queue_settings, topics,
+};
+use leveret_api_types::rows::{
+    ConsumerRow, QueueConsumerTags, QueueCounts, QueueDetails, QueueReplicas, QueueRow,
+    QueueStatistics,
 };
 use leveret_base::{Clock, HashMap, NodeId, QueueId, SetId, WallClock};
 use leveret_topology::{QueueKind, QueueRecord};
@@ -134,7 +138,7 @@ pub async fn list_all(context: &Context) -> HandlerResult {
     for chunk in selection.rows.chunks(ROWS_PER_CHUNK) {
         let ids: Vec<QueueId> = chunk.iter().map(|queue| queue.id).collect();
         let rows = render_rows(context, &detail, &ids).await;
-        selection.pending.add(rows);
+        selection.pending.add(rows.iter().map(|row| json!(row)));
     }
     let rows = selection.pending.finish(&context.request, Vec::new())?;
     Ok(ApiResponse::Json(rows))
@@ -171,39 +175,25 @@ fn evaluate_condition(
 /// Reads a field of a queue's row. The flag tells whether the queue's broker set has responded.
 type FieldReader = fn(&QueueRecord, &Placements, bool) -> Value;
 
-/// The fields that need no statistics, so that a filter can evaluate them without rendering the rows.
-const BASIC_FIELDS: [(&str, FieldReader); 10] = [
-    ("name", |queue, _, _| json!(queue.name)),
-    ("vhost", |queue, _, _| json!(&*queue.vhost)),
-    ("type", |queue, _, _| json!(queue.kind.name())),
-    ("durable", |queue, _, _| json!(queue.durable)),
-    ("auto_delete", |queue, _, _| json!(queue.auto_delete)),
-    ("exclusive", |queue, _, _| json!(queue.exclusive.is_some())),
-    ("arguments", |queue, _, _| {
-        values::from_table(&queue.arguments)
-    }),
-    ("policy", |queue, _, _| {
-        let effective = queue.effective.as_ref();
-        json!(effective.and_then(|effective| effective.policy.clone()))
-    }),
-    ("node", |queue, placements, _| {
-        let leader = placements.leader(queue.set());
-        json!(leader.unwrap_or_else(|| name_of(&placements.names, queue.node)))
-    }),
-    ("state", |queue, placements, reachable| {
-        let has_leader = placements.leader(queue.set()).is_some();
-        json!(match (reachable, has_leader) {
-            (true, true) if queue.is_paused() => "paused",
-            (true, true) => "running",
-            (true, false) => "minority",
-            (false, _) => "down",
-        })
-    }),
-];
-
+/// Returns the reader of a field that needs no statistics, so that a filter can evaluate it without rendering the rows.
 fn basic_field(name: &str) -> Option<FieldReader> {
-    let found = BASIC_FIELDS.iter().find(|(known, _)| *known == name);
-    found.map(|(_, read)| *read)
+    Some(match name {
+        "name" => |queue, _, _| json!(queue.name),
+        "vhost" => |queue, _, _| json!(&*queue.vhost),
+        "type" => |queue, _, _| json!(queue.kind.name()),
+        "durable" => |queue, _, _| json!(queue.durable),
+        "auto_delete" => |queue, _, _| json!(queue.auto_delete),
+        "exclusive" => |queue, _, _| json!(queue.exclusive.is_some()),
+        "arguments" => |queue, _, _| values::from_table(&queue.arguments),
+        "policy" => |queue, _, _| json!(policy_of(queue)),
+        "node" => |queue, placements, _| json!(placements.node_of(queue)),
+        "state" => |queue, placements, reachable| json!(placements.state_of(queue, reachable)),
+        _ => return None,
+    })
+}
+
+fn policy_of(queue: &QueueRecord) -> Option<String> {
+    queue.effective.as_ref()?.policy.clone()
 }
 
 /// Streams a long list, rendering it in chunks.
@@ -220,7 +210,7 @@ fn stream_rows(context: Context, detail: DetailLevel, queues: Vec<QueueId>) -> R
             .enumerate()
         {
             text.push(if first && at == 0 { b'[' } else { b',' });
-            let row = list::columns(&context.request, row);
+            let row = list::columns(&context.request, json!(row));
             text.extend_from_slice(row.to_string().as_bytes());
         }
         // All queues of the first chunk may have been deleted in the meantime.
@@ -267,7 +257,7 @@ fn locate_queues(context: &Context, queues: impl Iterator<Item = QueueId>) -> Ve
 }
 
 /// Renders these queues. Queues that have since been deleted are omitted.
-async fn render_rows(context: &Context, detail: &DetailLevel, queues: &[QueueId]) -> Vec<Value> {
+async fn render_rows(context: &Context, detail: &DetailLevel, queues: &[QueueId]) -> Vec<QueueRow> {
     let topology = &context.node().cluster.topology();
     let records: Vec<QueueRecord> = topology.read(|topology| {
         let records = queues.iter().filter_map(|id| topology.queue_by_id(*id));
@@ -283,15 +273,15 @@ async fn render_rows(context: &Context, detail: &DetailLevel, queues: &[QueueId]
     };
     let placements = Placements::load(context);
     let rows = records.iter().zip(summaries);
-    rows.map(|(record, summaries)| {
-        let mut row = base_row(&placements, record, !summaries.unreachable);
-        topics::add_to_queue_row(context, &mut row, record);
-        let object = row.as_object_mut();
-        if let (Some(row), true) = (object, detail.totals) {
-            add_counts(context, row, record, &summaries, detail.details);
-        }
+    rows.map(|(record, summary)| {
+        let mut row = base_row(&placements, record, !summary.unreachable);
+        row.subscription = topics::subscription_of(context, record);
+        row.counts = detail.totals.then(|| counts(&summary));
         if detail.details {
-            add_details(context, &mut row, record, &summaries);
+            let (lengths, flows) = sampled(context, record, &summary);
+            row.sampled = lengths;
+            row.statistics = Some(statistics(context, record, &summary, flows));
+            row.consumer_tags = Some(QueueConsumerTags::default());
         }
         row
     })
@@ -343,6 +333,20 @@ impl Placements {
         }
     }
 
+    fn node_of(&self, queue: &QueueRecord) -> String {
+        let leader = self.leader(queue.set());
+        leader.unwrap_or_else(|| name_of(&self.names, queue.node))
+    }
+
+    fn state_of(&self, queue: &QueueRecord, reachable: bool) -> &'static str {
+        match (reachable, self.leader(queue.set()).is_some()) {
+            (true, true) if queue.is_paused() => "paused",
+            (true, true) => "running",
+            (true, false) => "minority",
+            (false, _) => "down",
+        }
+    }
+
     fn members(&self, set: SetId) -> Vec<String> {
         match (set.local_node(), self.sets.get(&set)) {
             (Some(node), _) => vec![name_of(&self.names, node)],
@@ -366,65 +370,64 @@ fn name_of(names: &[(NodeId, String)], id: NodeId) -> String {
     known.map_or_else(|| format!("node-{id}"), |(_, name)| name.clone())
 }
 
-fn base_row(placements: &Placements, record: &QueueRecord, reachable: bool) -> Value {
+fn base_row(placements: &Placements, record: &QueueRecord, reachable: bool) -> QueueRow {
     let effective = record.effective.as_ref();
-    let mut row = json!({
-        "paused": record.is_paused(),
-        "internal": false,
-        "internal_owner": false,
-        "operator_policy": effective.and_then(|effective| effective.operator.clone()),
-        "effective_policy_definition": effective
-            .map_or_else(|| json!({}), |effective| values::from_table(&effective.definition)),
-        "settings": values::from_table(&record.settings.values),
-        "storage_version": 2,
-    });
-    for (name, read) in BASIC_FIELDS {
-        row[name] = read(record, placements, reachable);
-    }
-    if record.kind != QueueKind::Classic {
+    let replicas = (record.kind != QueueKind::Classic).then(|| {
         let members = placements.members(record.set());
-        row["leader"] = json!(placements.leader(record.set()));
         let is_online = |member: &&String| !placements.unreachable.contains(*member);
-        row["online"] = members.iter().filter(is_online).cloned().collect();
-        row["members"] = json!(members);
+        QueueReplicas {
+            leader: placements.leader(record.set()),
+            online: members.iter().filter(is_online).cloned().collect(),
+            members,
+        }
+    });
+    let definition = effective.map(|effective| values::from_table(&effective.definition));
+    QueueRow {
+        name: record.name.clone(),
+        vhost: record.vhost.to_string(),
+        r#type: record.kind.name().to_owned(),
+        node: placements.node_of(record),
+        state: placements.state_of(record, reachable).to_owned(),
+        durable: record.durable,
+        auto_delete: record.auto_delete,
+        exclusive: record.exclusive.is_some(),
+        paused: record.is_paused(),
+        arguments: values::from_table(&record.arguments),
+        settings: values::from_table(&record.settings.values),
+        effective_policy_definition: definition.unwrap_or_else(|| json!({})),
+        policy: policy_of(record),
+        operator_policy: effective.and_then(|effective| effective.operator.clone()),
+        storage_version: 2,
+        replicas,
+        ..QueueRow::default()
     }
-    row
 }
 
-fn add_counts(
+fn counts(summary: &QueueSummary) -> QueueCounts {
+    let stats = &summary.stats;
+    QueueCounts {
+        messages: stats.ready + stats.unsettled,
+        messages_ready: stats.ready,
+        messages_unacknowledged: stats.unsettled,
+        messages_delayed: stats.delayed,
+        limited_by: stats.reached_limit.map(|limit| limit.name().to_owned()),
+        limit_filled_for: stats.limit_filled_at.map(|at| WallClock.now().since(at).0),
+        counts_partial: summary.partial.then_some(true),
+    }
+}
+
+/// Returns the `…_details` of a queue's lengths, and its `message_stats`.
+fn sampled(
     context: &Context,
-    row: &mut Map<String, Value>,
     record: &QueueRecord,
     summary: &QueueSummary,
-    detailed: bool,
-) {
+) -> (Map<String, Value>, Map<String, Value>) {
     let values = summary.values();
-    let lengths = &values[QUEUE.len()..];
-    row.insert("messages_delayed".to_owned(), json!(summary.stats.delayed));
-    row.insert(
-        "limited_by".to_owned(),
-        json!(summary.stats.reached_limit.map(|limit| limit.name())),
-    );
-    if let Some(at) = summary.stats.limit_filled_at {
-        row.insert(
-            "limit_filled_for".to_owned(),
-            json!(WallClock.now().since(at).0),
-        );
-    }
-    if summary.partial {
-        row.insert("counts_partial".to_owned(), json!(true));
-    }
-    if !detailed {
-        for (name, value) in LENGTHS.iter().zip(lengths) {
-            row.insert((*name).to_owned(), json!(value));
-        }
-        return;
-    }
+    let (flows, lengths) = values.split_at(QUEUE.len());
     let (object, samples) = (SampledObject::Queue(record.id), &context.api.samples);
-    let range = context.ranges.lengths;
-    let mut table = samples.table(&object, (&LENGTHS, QUEUE.len()), lengths, range);
-    let flows = &values[..QUEUE.len()];
-    let mut stats = samples.table(&object, (&QUEUE, 0), flows, context.ranges.msg_rates);
+    let mut table = samples.table(&object, &LENGTHS, lengths, context.ranges.lengths);
+    table.retain(|name, _| name.ends_with("_details"));
+    let mut stats = samples.table(&object, &QUEUE, flows, context.ranges.msg_rates);
     for (at, name) in QUEUE.iter().chain(&LENGTHS).enumerate() {
         let Some(remote_rate) = summary.rates.get(at) else {
             break;
@@ -440,73 +443,47 @@ fn add_counts(
     }
     summary.merge_samples_into(&mut table);
     summary.merge_samples_into(&mut stats);
-    row.extend(table);
-    row.insert("message_stats".to_owned(), Value::Object(stats));
-    row.insert("consumers".to_owned(), json!(summary.stats.consumers));
+    (table, stats)
 }
 
-fn add_details(context: &Context, row: &mut Value, record: &QueueRecord, summary: &QueueSummary) {
-    let stats = &summary.stats;
+fn statistics(
+    context: &Context,
+    record: &QueueRecord,
+    summary: &QueueSummary,
+    message_stats: Map<String, Value>,
+) -> QueueStatistics {
+    let (stats, node) = (&summary.stats, context.node());
     let all_bytes = stats.ready_bytes + stats.unsettled_bytes;
-    let persistent = if record.durable {
-        stats.ready + stats.unsettled
-    } else {
-        0
-    };
-    let pairs = [
-        ("messages_ram", 0),
-        ("messages_ready_ram", 0),
-        ("messages_unacknowledged_ram", 0),
-        ("messages_persistent", persistent),
-        ("messages_paged_out", 0),
-        ("message_bytes", all_bytes),
-        ("message_bytes_ready", stats.ready_bytes),
-        ("message_bytes_unacknowledged", stats.unsettled_bytes),
-        ("message_bytes_ram", 0),
-        (
-            "message_bytes_persistent",
-            if record.durable { all_bytes } else { 0 },
-        ),
-        ("message_bytes_paged_out", 0),
-        ("messages_dlx", stats.dead_letters),
-        ("message_bytes_dlx", stats.dead_letter_bytes),
-        ("messages_retained", stats.retained),
-        ("memory", 0),
-        ("reductions", 0),
-    ];
-    for (name, value) in pairs {
-        row[name] = json!(value);
-    }
-    row["disk_bytes"] = json!(summary.disk);
-    row["messages_discarded"] = summary.flow.discards().collect();
-    row["reductions_details"] = json!({"rate": 0.0});
-    let owner = record
-        .exclusive
-        .and_then(|owner| context.node().clients.get(owner));
-    if let Some(owner) = owner {
-        row["owner_pid_details"] = json!({
-            "name": owner.name(),
-            "peer_host": owner.peer.ip().to_string(),
-            "peer_port": owner.peer.port(),
-        });
-    }
-    let utilisation = summary.capacity.fraction();
-    let config = context.node().cluster.policies().config_of(record);
-    let active = match config.single_active {
-        true => u32::from(stats.active.is_some()),
-        false => stats.consumers,
-    };
-    row["active_consumers"] = json!(active);
-    row["consumer_utilisation"] = json!(utilisation);
-    row["consumer_capacity"] = json!(utilisation);
-    row["exclusive_consumer_tag"] = Value::Null;
-    row["single_active_consumer_tag"] = Value::Null;
-    row["head_message_timestamp"] = json!(summary.head_timestamp);
-    if record.kind == QueueKind::Quorum {
-        row["delivery_limit"] = config
-            .delivery_limit
-            .map_or_else(|| json!("unlimited"), |limit| json!(limit));
-        row["open_files"] = json!({});
+    let if_durable = |count| if record.durable { count } else { 0 };
+    let owner = record.exclusive.and_then(|owner| node.clients.get(owner));
+    let config = node.cluster.policies().config_of(record);
+    let limit = config.delivery_limit.map(Value::from);
+    let is_quorum = record.kind == QueueKind::Quorum;
+    let discards = summary.flow.discards();
+    QueueStatistics {
+        message_stats,
+        consumers: stats.consumers,
+        active_consumers: match config.single_active {
+            true => u32::from(stats.active.is_some()),
+            false => stats.consumers,
+        },
+        consumer_utilisation: summary.capacity.fraction(),
+        consumer_capacity: summary.capacity.fraction(),
+        messages_persistent: if_durable(stats.ready + stats.unsettled),
+        messages_dlx: stats.dead_letters,
+        messages_retained: stats.retained,
+        message_bytes: all_bytes,
+        message_bytes_ready: stats.ready_bytes,
+        message_bytes_unacknowledged: stats.unsettled_bytes,
+        message_bytes_persistent: if_durable(all_bytes),
+        message_bytes_dlx: stats.dead_letter_bytes,
+        messages_discarded: discards.map(|(why, n)| (why.to_owned(), n)).collect(),
+        disk_bytes: summary.disk,
+        head_message_timestamp: summary.head_timestamp,
+        owner_pid_details: owner.map(|owner| connections::name_of(&owner)),
+        delivery_limit: is_quorum.then(|| limit.unwrap_or_else(|| json!("unlimited"))),
+        open_files: is_quorum.then(Map::new),
+        ..QueueStatistics::default()
     }
 }
 
@@ -519,20 +496,25 @@ pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
         channels::consumers_of(context, &record),
         queue_stats::publishers(context, record.id)
     );
-    row["publishers"] = json!(publishers);
-    let tag = |predicate: &dyn Fn(&Value) -> bool| {
-        let found = consumers.iter().find(|consumer| predicate(consumer));
-        found.map_or(Value::Null, |consumer| consumer["consumer_tag"].clone())
+    let tag = |predicate: fn(&&ConsumerRow) -> bool| {
+        let found = consumers.iter().find(predicate);
+        found.map(|consumer| consumer.consumer_tag.clone())
     };
-    row["exclusive_consumer_tag"] = tag(&|consumer| consumer["exclusive"] == true);
-    row["single_active_consumer_tag"] =
-        tag(&|consumer| consumer["activity_status"] == "single_active");
-    row["consumer_details"] = json!(consumers);
-    queue_settings::add_to_row(&mut row, &record);
-    balance::add_to_queue_row(context, &mut row, &record, &partitions);
-    row["incoming"] = json!([]);
-    row["deliveries"] = json!([]);
-    context.object_response(row)
+    row.consumer_tags = Some(QueueConsumerTags {
+        exclusive_consumer_tag: tag(|consumer| consumer.exclusive),
+        single_active_consumer_tag: tag(|consumer| consumer.activity_status == "single_active"),
+    });
+    row.settings = values::from_table(&record.settings.values);
+    row.details = Some(QueueDetails {
+        consumer_details: consumers,
+        publishers,
+        partitions,
+        tags: record.settings.tags.clone(),
+        created_at: queue_settings::known_time(record.settings.created),
+        modified_at: queue_settings::known_time(record.settings.modified),
+        ..balance::queue_placement(context, &record)
+    });
+    context.object_response(json!(row))
 }
 
 pub async fn declare(context: &Context, vhost: &str, name: &str) -> HandlerResult {

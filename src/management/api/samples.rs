@@ -45,6 +45,20 @@ pub enum SampledObject {
     VhostLengths(Arc<str>),
 }
 
+impl SampledObject {
+    /// Returns the column of this object's samples at which the group `names` starts.
+    fn first_column(&self, names: &[&str]) -> usize {
+        let groups: &[&[&str]] = match self {
+            Self::Node => &[&MESSAGES, &EXCHANGE, &CHURN, &LENGTHS, &GAUGES],
+            Self::Queue(_) | Self::Part(..) => &[&QUEUE, &LENGTHS],
+            Self::Vhost(_) => &[&MESSAGES, &BYTES, &LENGTHS],
+            _ => &[],
+        };
+        let before = groups.iter().take_while(|group| **group != names);
+        before.map(|group| group.len()).sum()
+    }
+}
+
 /// Message counters by RabbitMQ's names, in the order of [`messages`].
 pub const MESSAGES: [&str; 12] = [
     "publish",
@@ -71,14 +85,12 @@ pub const QUEUE: [&str; 8] = [
     "redeliver",
     "ack",
 ];
-/// Queue lengths, which follow the queue counters.
+/// Queue lengths.
 pub const LENGTHS: [&str; 3] = ["messages", "messages_ready", "messages_unacknowledged"];
 /// Exchange counters.
 pub const EXCHANGE: [&str; 2] = ["publish_in", "publish_out"];
-/// Byte counters of a connection. For a virtual host, they follow the message counters.
+/// Byte counters of a connection.
 pub const BYTES: [&str; 2] = ["recv_oct", "send_oct"];
-/// The node's exchange counters, which follow its message counters.
-const EXCHANGE_TOTALS: [&str; 2] = ["publish_in", "publish_out"];
 const CHURN: [&str; 7] = [
     "connection_created",
     "connection_closed",
@@ -108,10 +120,7 @@ pub fn messages(counts: &MessageCounts) -> [u64; 12] {
         MessageCounter::GetNoAck,
     ];
     let all = all.into_iter().map(|count| counts.get(count)).sum();
-    let mut values = [0; 12];
-    values[..11].copy_from_slice(&counts.0);
-    values[11] = all;
-    values
+    std::array::from_fn(|at| counts.0.get(at).copied().unwrap_or(all))
 }
 
 fn node_messages(stats: &Stats) -> [u64; 12] {
@@ -232,7 +241,7 @@ impl Samples {
         for (vhost, name, values) in api.node.meters.exchanges() {
             state.record(
                 SampledObject::Exchange(vhost, name),
-                &values[..2],
+                &values[..EXCHANGE.len()],
                 (at, seconds),
             );
         }
@@ -248,14 +257,18 @@ impl Samples {
         );
         let mut state = self.0.lock();
         for (name, meter) in api.node.meters.vhosts() {
-            let mut values = [0; 17];
-            values[..14].copy_from_slice(&vhost_values(&meter));
+            let mut sum = [0; LENGTHS.len()];
             for in_set in led.iter().filter_map(|set| lengths.get(&name)?.get(set)) {
-                values[14..]
-                    .iter_mut()
+                sum.iter_mut()
                     .zip(in_set)
                     .for_each(|(sum, one)| *sum += one);
             }
+            let values = [
+                &messages(&meter.counts.read())[..],
+                &vhost_bytes(&meter),
+                &sum,
+            ]
+            .concat();
             state.record(SampledObject::Vhost(name), &values, (at, seconds));
         }
         state.finish_tick(at);
@@ -359,11 +372,11 @@ impl Samples {
         rates.collect()
     }
 
-    /// Renders counters with their `_details`. `names` and `values` describe the columns that start at `from`.
+    /// Renders counters with their `_details`. `names` is one group of the object's columns, such as [`LENGTHS`].
     pub fn table(
         &self,
         object: &SampledObject,
-        (names, from): (&[&str], usize),
+        names: &[&str],
         values: &[u64],
         range: Option<SampleRange>,
     ) -> Map<String, Value> {
@@ -376,6 +389,7 @@ impl Samples {
             SampledObject::Node => state.node.as_ref(),
             _ => state.watched.get(object).map(|watched| &watched.history),
         };
+        let from = object.first_column(names);
         let (mut table, now) = (Map::new(), SystemClock.now().0);
         for (at, (name, value)) in names.iter().zip(values).enumerate() {
             let rate = rates.and_then(|rates| rates.get(from + at));
@@ -393,37 +407,22 @@ impl Samples {
 
     /// `message_stats` of this node.
     pub fn messages(&self, api: &Api, ranges: SampleRanges) -> Value {
-        let (values, range) = (node_values(api), ranges.msg_rates);
-        let mut table = self.table(&SampledObject::Node, (&MESSAGES, 0), &values[..12], range);
-        table.extend(self.table(
-            &SampledObject::Node,
-            (&EXCHANGE_TOTALS, 12),
-            &values[12..14],
-            range,
-        ));
+        let (node, stats, range) = (&SampledObject::Node, &api.node.stats, ranges.msg_rates);
+        let mut table = self.table(node, &MESSAGES, &node_messages(stats), range);
+        table.extend(self.table(node, &EXCHANGE, &exchange_totals(stats), range));
         Value::Object(table)
     }
 
     /// `churn_rates` of this node.
     pub fn churn(&self, api: &Api, ranges: SampleRanges) -> Map<String, Value> {
         let values = churn(&api.node.stats);
-        self.table(
-            &SampledObject::Node,
-            (&CHURN, 14),
-            &values,
-            ranges.msg_rates,
-        )
+        self.table(&SampledObject::Node, &CHURN, &values, ranges.msg_rates)
     }
 
     /// `queue_totals` of the queues that this node leads.
     pub fn lengths(&self, api: &Api, ranges: SampleRanges) -> Map<String, Value> {
         let values = led_lengths(api);
-        let mut table = self.table(
-            &SampledObject::Node,
-            (&LENGTHS, 21),
-            &values,
-            ranges.lengths,
-        );
+        let mut table = self.table(&SampledObject::Node, &LENGTHS, &values, ranges.lengths);
         table.insert(coverage::SHARE.to_owned(), json!(coverage::led_share(api)));
         table
     }
@@ -453,12 +452,7 @@ impl Samples {
     /// This node's use of host resources.
     pub fn gauges(&self, api: &Api, ranges: SampleRanges) -> Map<String, Value> {
         let values = gauges(api);
-        self.table(
-            &SampledObject::Node,
-            (&GAUGES, 24),
-            &values,
-            ranges.node_stats,
-        )
+        self.table(&SampledObject::Node, &GAUGES, &values, ranges.node_stats)
     }
 }
 
@@ -484,13 +478,9 @@ fn count_dead_letters(api: &Api, previous: &mut HashMap<SetId, [u64; 4]>) {
     }
 }
 
-/// Returns a virtual host's message counters, followed by its byte counters.
-pub fn vhost_values(meter: &leveret_core::VhostMeter) -> [u64; 14] {
-    let mut values = [0; 14];
-    values[..12].copy_from_slice(&messages(&meter.counts.read()));
-    values[12] = meter.bytes_in.load(Ordering::Relaxed);
-    values[13] = meter.bytes_out.load(Ordering::Relaxed);
-    values
+/// Returns the bytes received and sent in a virtual host.
+pub fn vhost_bytes(meter: &leveret_core::VhostMeter) -> [u64; 2] {
+    [&meter.bytes_in, &meter.bytes_out].map(|bytes| bytes.load(Ordering::Relaxed))
 }
 
 pub fn leads(handle: &SetHandle) -> bool {
@@ -563,15 +553,14 @@ fn gauges(api: &Api) -> [u64; 8] {
     ]
 }
 
-/// Returns the node's columns: messages from index 0, exchange totals from 12, churn from 14, lengths from 21 and gauges from 24.
-fn node_values(api: &Api) -> [u64; 32] {
+fn exchange_totals(stats: &Stats) -> [u64; 2] {
+    [stats.received.get(), stats.routed.get()]
+}
+
+/// In the order of [`SampledObject::first_column`].
+fn node_values(api: &Api) -> Vec<u64> {
     let stats = &api.node.stats;
-    let mut values = [0; 32];
-    values[..12].copy_from_slice(&node_messages(stats));
-    values[12] = stats.received.get();
-    values[13] = stats.routed.get();
-    values[14..21].copy_from_slice(&churn(stats));
-    values[21..24].copy_from_slice(&led_lengths(api));
-    values[24..32].copy_from_slice(&gauges(api));
-    values
+    let (messages, exchanges) = (node_messages(stats), exchange_totals(stats));
+    let (lengths, gauges) = (led_lengths(api), gauges(api));
+    [&messages[..], &exchanges, &churn(stats), &lengths, &gauges].concat()
 }

@@ -9,6 +9,7 @@ use super::error::ApiError;
 use super::node_query::NodeQuery;
 use super::queue_stats::{self, QueueLocation, QueueSummary};
 use super::{Api, ApiResponse, Context, HandlerResult, list, peers};
+use leveret_api_types::rows::QueueSubscription;
 use leveret_base::Timestamp;
 use leveret_pubsub::push::DeliveryStats;
 use leveret_pubsub::topics::{SUBSCRIPTIONS, Subscription, TOPICS, Topic};
@@ -231,15 +232,12 @@ fn subscription_row(
     })
 }
 
-/// Adds the field `subscription` to the row of a queue that holds a subscription's backlog.
-pub fn add_to_queue_row(context: &Context, row: &mut Value, queue: &QueueRecord) {
-    let topology = &context.node().cluster.topology();
-    topology.read(|topology| {
-        let owner = topology
-            .parameter_table()
-            .subscription_of_queue(&queue.vhost, &queue.name);
-        if let Some((topic, name)) = owner {
-            row["subscription"] = json!({"topic": topic, "name": name});
-        }
-    });
+/// Returns the subscription whose backlog a queue holds.
+pub fn subscription_of(context: &Context, queue: &QueueRecord) -> Option<QueueSubscription> {
+    context.node().cluster.topology().read(|topology| {
+        let parameters = topology.parameter_table();
+        let (topic, name) = parameters.subscription_of_queue(&queue.vhost, &queue.name)?;
+        let (topic, name) = (topic.to_owned(), name.to_owned());
+        Some(QueueSubscription { topic, name })
+    })
 }

@@ -6,6 +6,7 @@ use super::error::ApiError;
 use super::passwords::PasswordPolicy;
 use super::request::JsonBody;
 use super::{ApiResponse, Context, HandlerResult, list, put_response};
+use leveret_api_types::rows::UserRow;
 use leveret_core::deadline::has_timed_out;
 use leveret_topology::{Hashing, LimitKind, SettingsCommand, TopologyCommand, User};
 
@@ -56,12 +57,12 @@ pub fn limits(user: &User) -> Value {
 
 /// Renders a user, for lists and definitions.
 pub fn row(user: &User) -> Value {
-    json!({
-        "name": user.name,
-        "password_hash": user.password_hash,
-        "hashing_algorithm": user.hashing.name(),
-        "tags": user.tags,
-        "limits": limits(user),
+    json!(UserRow {
+        name: user.name.clone(),
+        password_hash: user.password_hash.clone(),
+        hashing_algorithm: user.hashing.name().to_owned(),
+        tags: user.tags.clone(),
+        limits: limits(user),
     })
 }
 

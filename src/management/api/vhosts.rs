@@ -14,8 +14,9 @@ use super::{
     Api, ApiOptions, ApiResponse, Context, HandlerResult, coverage, list, peers, put_response,
     queue_settings,
 };
+use leveret_api_types::rows::VhostRow;
 use leveret_topology::{
-    SettingsCommand, Topology, TopologyCommand, VhostSettings, default_account,
+    SettingsCommand, Topology, TopologyCommand, VhostSettings, default_account, format_account,
 };
 
 /// The valid default queue types of a virtual host.
@@ -111,7 +112,7 @@ pub fn metadata(name: &str, settings: &VhostSettings) -> Value {
         .account
         .is_some_and(|account| account != default_account(name))
     {
-        metadata["account"] = queue_settings::account(settings.account);
+        metadata["account"] = json!(settings.account.map(format_account));
     }
     for (key, is_set) in [
         (PROTECTED, settings.protected),
@@ -224,14 +225,15 @@ pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Valu
     let lengths = samples::lengths_by_vhost(api, vhost);
     let (mut rows, mut length_samples, share) = (Map::new(), Map::new(), coverage::led_share(api));
     for name in names {
-        let values = samples::vhost_values(&api.node.meters.vhost(&name));
+        let meter = api.node.meters.vhost(&name);
         let local_stats = lengths.get(&name).copied().unwrap_or_default();
         let object = SampledObject::Vhost(Arc::clone(&name));
-        let (messages, bytes) = values.split_at(MESSAGES.len());
+        let messages = samples::messages(&meter.counts.read());
+        let bytes = samples::vhost_bytes(&meter);
         let store = &api.samples;
-        let stats = store.table(&object, (&MESSAGES, 0), messages, ranges.msg_rates);
-        let mut row = store.table(&object, (&BYTES, 12), bytes, ranges.data_rates);
-        row.extend(store.table(&object, (&LENGTHS, 14), &local_stats, ranges.lengths));
+        let stats = store.table(&object, &MESSAGES, &messages, ranges.msg_rates);
+        let mut row = store.table(&object, &BYTES, &bytes, ranges.data_rates);
+        row.extend(store.table(&object, &LENGTHS, &local_stats, ranges.lengths));
         row.insert(coverage::SHARE.to_owned(), json!(share));
         length_samples.insert(name.to_string(), store.length_samples(Some(&name), ranges));
         row.insert("message_stats".to_owned(), Value::Object(stats));
@@ -258,21 +260,18 @@ fn node_states(context: &Context) -> Map<String, Value> {
 }
 
 fn row(name: &str, settings: &VhostSettings, stats: &Value, states: &Map<String, Value>) -> Value {
-    let mut row = json!({
-        "name": name,
-        "description": settings.description,
-        "tags": settings.tags,
-        "default_queue_type": default_type(settings),
-        "tracing": settings.tracing,
-        "protected_from_deletion": settings.protected,
-        "account": queue_settings::account(settings.account),
-        "metadata": metadata(name, settings),
-        "cluster_state": states,
-    });
-    if let (Some(row), Some(Value::Object(stats))) = (row.as_object_mut(), stats.get(name)) {
-        row.extend(stats.clone());
-    }
-    row
+    json!(VhostRow {
+        name: name.to_owned(),
+        description: settings.description.clone(),
+        tags: settings.tags.clone(),
+        default_queue_type: default_type(settings).to_owned(),
+        tracing: settings.tracing,
+        protected_from_deletion: settings.protected,
+        account: settings.account.map(format_account),
+        metadata: metadata(name, settings),
+        cluster_state: states.clone(),
+        sampled: stats[name].as_object().cloned().unwrap_or_default(),
+    })
 }
 
 /// Validates a default queue type from a request body.

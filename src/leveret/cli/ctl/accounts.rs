@@ -4,9 +4,10 @@ use std::io::Read;
 
 use leveret::model::topology::hash_password as hash;
 use leveret_api_types::control::AuthenticateRequest;
+use leveret_api_types::rows::{UserRow, VhostRow};
 use serde_json::{Value, json};
 
-use super::call::{Invocation, api_failure, no_user, no_vhost};
+use super::call::{Invocation, api_failure, decode_body, no_user, no_vhost};
 use super::client::api_path;
 use super::output::{CommandFailure, CommandOutput, Rows, exit};
 use super::spec::{BOTH, CTL, CommandSpec, spec};
@@ -232,11 +233,11 @@ fn update_user(
     key: &str,
     value: Value,
 ) -> Result<CommandOutput, CommandFailure> {
-    let existing = user(call, name)?;
-    let mut body = json!({"tags": existing["tags"]});
+    let existing: UserRow = decode_body(&user(call, name)?)?;
+    let mut body = json!({"tags": existing.tags});
     if !matches!(key, "password" | "password_hash") {
-        body["password_hash"] = existing["password_hash"].clone();
-        body["hashing_algorithm"] = existing["hashing_algorithm"].clone();
+        body["password_hash"] = json!(existing.password_hash);
+        body["hashing_algorithm"] = json!(existing.hashing_algorithm);
     }
     body[key] = value;
     call.put(&api_path(&["users", name]), &body)?;
@@ -341,10 +342,9 @@ fn set_permissions_globally(call: &Invocation) -> Result<CommandOutput, CommandF
         "Setting permissions for user \"{name}\" in all virtual hosts ..."
     ));
     user(call, name)?;
-    for vhost in call.list(&api_path(&["vhosts"]))? {
-        let vhost = vhost["name"].as_str().unwrap_or_default();
+    for vhost in call.get_as::<Vec<VhostRow>>("/api/vhosts")? {
         call.put(
-            &api_path(&["permissions", vhost, name]),
+            &api_path(&["permissions", &vhost.name, name]),
             &permissions_body(call),
         )?;
     }

@@ -8,6 +8,7 @@ use clap::ArgMatches;
 use leveret::config::Config;
 use leveret::config::environment::plugins::EnabledPlugins;
 use leveret_api_types::control::NodeStatus;
+use leveret_api_types::rows::NodeRow;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -306,8 +307,8 @@ impl Invocation {
             return Ok(());
         }
         let reply = self.raw_request("GET", "/api/nodes?columns=name", b"")?;
-        let mut nodes = reply.value.as_array().into_iter().flatten();
-        if nodes.any(|row| row["name"] == **wanted) {
+        let nodes: Vec<NodeRow> = decode(&reply.value).unwrap_or_default();
+        if nodes.iter().any(|row| row.name == *wanted) {
             self.member.get_or_init(|| ());
             return Ok(());
         }
@@ -351,6 +352,14 @@ impl Invocation {
                 "the node's response is not a list",
             )),
         }
+    }
+
+    /// Fetches a resource as a `T`.
+    ///
+    /// # Errors
+    /// The request failed, or the response is malformed.
+    pub fn get_as<T: DeserializeOwned>(&self, path: &str) -> Result<T, CommandFailure> {
+        decode_body(&self.get(path)?)
     }
 
     /// Creates or updates a resource.

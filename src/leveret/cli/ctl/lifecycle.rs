@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use leveret::config::value;
 use leveret_api_types::control::ForgetRequest;
+use leveret_api_types::rows::NodeRow;
 use serde_json::json;
 
 use super::call::{Invocation, api_failure, failure_reason};
@@ -363,10 +364,10 @@ fn await_online_nodes(call: &Invocation) -> Result<CommandOutput, CommandFailure
     ));
     call.about()?;
     let online = || {
-        let Ok(nodes) = call.list("/api/nodes") else {
+        let Ok(nodes) = call.get_as::<Vec<NodeRow>>("/api/nodes") else {
             return Ok(false);
         };
-        Ok(nodes.iter().filter(|row| row["running"] == true).count() >= count)
+        Ok(nodes.iter().filter(|row| row.running).count() >= count)
     };
     match call.wait_until(Duration::from_secs(seconds), online)? {
         true => Ok(CommandOutput::Nothing),

@@ -1,5 +1,6 @@
 //! Commands that list queues, exchanges, bindings, connections, channels and consumers, with selectable columns.
 
+use leveret_api_types::rows::NodeRow;
 use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
@@ -185,10 +186,10 @@ const QUEUE_STATS_COLUMNS: [&str; 32] = [
 ];
 
 /// Returns the names of the running nodes.
-pub fn running_nodes(call: &Invocation) -> Result<Vec<Value>, CommandFailure> {
-    let mut nodes = call.list("/api/nodes?columns=name,running")?;
-    nodes.retain(|node| node["running"] == true);
-    Ok(nodes.iter().map(|node| node["name"].clone()).collect())
+pub fn running_nodes(call: &Invocation) -> Result<Vec<String>, CommandFailure> {
+    let nodes: Vec<NodeRow> = call.get_as("/api/nodes?columns=name,running")?;
+    let running = nodes.into_iter().filter(|node| node.running);
+    Ok(running.map(|node| node.name).collect())
 }
 
 fn queue_rows(call: &Invocation, wanted: &[&str]) -> Result<Vec<Value>, CommandFailure> {

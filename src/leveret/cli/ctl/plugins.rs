@@ -8,10 +8,11 @@ use leveret::config::environment::plugins::{
 use leveret_api_types::rabbitmq::{
     BUILT_IN_PLUGINS, EVENT_PLUGIN, PluginListener, TOLERATED_PLUGINS, TRUST_STORE_PLUGIN,
 };
+use leveret_api_types::rows::NodeRow;
 use serde_json::json;
 
 use super::call::Invocation;
-use super::client::{api_path, decode};
+use super::client::api_path;
 use super::erlang;
 use super::inspect::{local_node_name, rabbitmq_version};
 use super::output::{CommandFailure, CommandOutput, exit};
@@ -70,10 +71,8 @@ pub static COMMANDS: &[CommandSpec] = &[
 
 /// Returns the built-in plugins that the node is running, or `None` if it is not serving.
 fn running_plugins(call: &Invocation) -> Option<Vec<String>> {
-    let node = call
-        .get(&api_path(&["nodes", &local_node_name(call).ok()?]))
-        .ok()?;
-    decode(&node["enabled_plugins"]).ok()
+    let path = api_path(&["nodes", &local_node_name(call).ok()?]);
+    Some(call.get_as::<NodeRow>(&path).ok()?.report.enabled_plugins)
 }
 
 /// Checks `--online` and `--offline`. With `--online`, or by default if `online_by_default`, the node must be reachable.

@@ -1,9 +1,10 @@
 //! Commands that act on queues and connections, including those of `rabbitmq-queues` and `rabbitmq-streams`.
 
+use leveret_api_types::rows::QueueRow;
 use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
-use super::call::{Invocation, api_failure, no_vhost};
+use super::call::{Invocation, api_failure, decode_body, no_vhost};
 use super::checks::check_result;
 use super::client::api_path;
 use super::listing::{connections, running_nodes};
@@ -228,10 +229,9 @@ fn delete_queue(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let query = format!("{path}?if-empty={empty}&if-unused={unused}");
     let reply = call.request("DELETE", &query, None)?;
     if reply.is_success() {
-        let messages = known["messages"].as_u64().unwrap_or_default();
-        let delayed = known["messages_delayed"]
-            .as_u64()
-            .filter(|count| *count > 0);
+        let counts = decode_body::<QueueRow>(&known)?.counts.unwrap_or_default();
+        let messages = counts.messages;
+        let delayed = Some(counts.messages_delayed).filter(|count| *count > 0);
         let delayed =
             delayed.map_or_else(String::new, |count| format!(" and {count} delayed ones"));
         let text =
@@ -329,19 +329,19 @@ fn quorum_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     check_vhost(call, vhost)?;
     let row = call.find(&api_path(&["queues", vhost, queue]))?;
     let row = row.ok_or_else(|| CommandFailure::error(exit::UNAVAILABLE, "not_found"))?;
-    if row["type"] == "classic" {
+    let row: QueueRow = decode_body(&row)?;
+    if row.r#type == "classic" {
         return Err(CommandFailure::error(
             exit::UNAVAILABLE,
             "Cannot get quorum status of a classic queue",
         ));
     }
-    let none = Vec::new();
-    let members = row["members"].as_array().unwrap_or(&none);
+    let replicas = row.replicas.unwrap_or_default();
     let running = running_nodes(call)?;
-    let rows = members.iter().map(|member| {
+    let rows = replicas.members.iter().map(|member| {
         let state = match running.contains(member) {
             false => "noproc",
-            true if *member == row["leader"] => "leader",
+            true if Some(member) == replicas.leader.as_ref() => "leader",
             true => "follower",
         };
         json!({

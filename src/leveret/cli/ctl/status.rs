@@ -2,6 +2,7 @@
 
 use std::io::IsTerminal;
 
+use leveret_api_types::rows::NodeRow;
 use serde_json::{Map, Value, json};
 
 use super::call::Invocation;
@@ -99,7 +100,8 @@ fn tags(tags: &Value) -> Value {
 fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure> {
     let own = local_node_name(call)?;
     let overview = call.get("/api/overview?disable_stats=true")?;
-    let node = call.get(&api_path(&["nodes", &own]))?;
+    let node = call.get_as::<NodeRow>(&api_path(&["nodes", &own]))?.report;
+    let process = node.process.unwrap_or_default();
     let vhosts = call
         .list("/api/vhosts?disable_stats=true&columns=name")?
         .len();
@@ -110,7 +112,6 @@ fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure
         .iter()
         .map(describe_alarm)
         .collect();
-    let uptime = node["uptime"].as_u64().unwrap_or_default() / 1000;
     let listeners_json: Value = listeners
         .iter()
         .map(|listener| listener.json(&own))
@@ -125,21 +126,21 @@ fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure
         "erlang_version": overview["erlang_full_version"],
         "crypto_lib_version": "rustls",
         "release_series_support_status": "supported",
-        "uptime": uptime,
-        "is_under_maintenance": node["being_drained"],
-        "processes": {"limit": node["proc_total"], "used": node["proc_used"]},
-        "run_queue": node["run_queue"],
-        "net_ticktime": node["net_ticktime"],
+        "uptime": process.uptime / 1000,
+        "is_under_maintenance": node.being_drained,
+        "processes": {"limit": process.proc_total, "used": node.sampled.get("proc_used")},
+        "run_queue": process.run_queue,
+        "net_ticktime": process.net_ticktime,
         "vm_memory_calculation_strategy": "rss",
         "vm_memory_high_watermark_setting": about.memory_high_watermark,
-        "vm_memory_high_watermark_limit": node["mem_limit"],
-        "disk_free_limit": node["disk_free_limit"],
-        "disk_free": node["disk_free"],
+        "vm_memory_high_watermark_limit": process.mem_limit,
+        "disk_free_limit": process.disk_free_limit,
+        "disk_free": node.sampled.get("disk_free"),
         "file_descriptors": {
-            "total_limit": node["fd_total"],
-            "total_used": node["fd_used"],
-            "sockets_limit": node["sockets_total"],
-            "sockets_used": node["sockets_used"],
+            "total_limit": process.fd_total,
+            "total_used": node.sampled.get("fd_used"),
+            "sockets_limit": process.sockets_total,
+            "sockets_used": node.sampled.get("sockets_used"),
         },
         "alarms": alarms,
         "tags": tags(&overview["node_tags"]),
@@ -149,7 +150,7 @@ fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure
         "raft_data_directory": about.data_dir,
         "config_files": about.config_files,
         "log_files": about.log_files,
-        "active_plugins": node["enabled_plugins"],
+        "active_plugins": node.enabled_plugins,
         "enabled_plugin_file": call.plugins.file.to_string_lossy(),
         "totals": {
             "connection_count": overview["object_totals"]["connections"],
@@ -292,33 +293,34 @@ fn resources(out: &mut TextReport, facts: &Value, unit: &str) {
     out.field("Free disk space", format_size(&facts["disk_free"], unit));
 }
 
-fn maintenance_status(row: &Value) -> &'static str {
-    match row["being_drained"] == true {
+fn maintenance_status(row: &NodeRow) -> &'static str {
+    match row.report.being_drained {
         true => "marked for maintenance",
         false => "not under maintenance",
     }
 }
 
-fn name(row: &Value) -> String {
-    text(&row["name"])
+fn name(row: &NodeRow) -> String {
+    row.name.clone()
 }
 
 /// Collects the data of `cluster_status`, under RabbitMQ's field names.
 fn cluster_facts(
     call: &Invocation,
-    nodes: &[Value],
+    nodes: &[NodeRow],
     local_listeners: &[ListenerInfo],
 ) -> Result<Value, CommandFailure> {
     let overview = call.get("/api/overview?disable_stats=true")?;
     let own = local_node_name(call)?;
-    let running = nodes.iter().filter(|row| row["running"] == true);
+    let running = nodes.iter().filter(|row| row.running);
     let running: Vec<String> = running.map(name).collect();
-    let versions = nodes.iter().filter(|row| row["running"] == true).map(|row| {
+    let versions = nodes.iter().filter(|row| row.running).map(|row| {
+        let process = row.report.process.as_ref();
         let versions = json!({
             "rabbitmq_name": "RabbitMQ",
-            "rabbitmq_version": row.get("rabbitmq_version").unwrap_or(&overview["rabbitmq_version"]),
+            "rabbitmq_version": process.map_or(overview["rabbitmq_version"].as_str(), |process| Some(&process.rabbitmq_version)),
             "erlang_version": overview["erlang_version"],
-            "leveret_version": row["leveret_version"],
+            "leveret_version": process.map(|process| &process.leveret_version),
         });
         (name(row), versions)
     });
@@ -327,8 +329,7 @@ fn cluster_facts(
         .map(|row| (name(row), json!(maintenance_status(row))));
     let cores = nodes
         .iter()
-        .map(|row| (name(row), row["processors"].clone()))
-        .filter(|(_, cores)| cores.is_number());
+        .filter_map(|row| Some((name(row), json!(row.report.process.as_ref()?.processors))));
     let alarms = active_alarms(call, None)?;
     let alarm = |(node, resource): &(String, String)| json!({"node": node, "resource": resource});
     let flag = |row: &Value| {
@@ -364,7 +365,7 @@ fn cluster_facts(
 
 fn cluster_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Cluster status of node {} ...", call.node()));
-    let nodes = call.list("/api/nodes")?;
+    let nodes: Vec<NodeRow> = call.get_as("/api/nodes")?;
     let local_listeners = listeners(call)?;
     let facts = cluster_facts(call, &nodes, &local_listeners)?;
     let own = local_node_name(call)?;

@@ -1,0 +1,496 @@
+// Generated from src/foundation/api-types by `UPDATE_TYPES=1 cargo test -p leveret-api-types`. Do not edit.
+// The fields of flattened groups are declared as present. They can be absent, as can any field that `columns` omits.
+
+/** The content of an open-ended value, such as a table of arguments, is not checked. */
+type JsonValue = any;
+
+/** The flattened `sampled` of a row. */
+type Sampled<Name extends string> = Record<Name, number> & Record<`${string}_details`, JsonValue>;
+
+type AccessKeyRow = {
+/**
+ * The access key ID.
+ */
+id: string,
+/**
+ * The user whose permissions the key has.
+ */
+user: string,
+/**
+ * The virtual host that it gives access to.
+ */
+vhost: string,
+/**
+ * Its creation time, in milliseconds since the Unix epoch.
+ */
+created_at: number,
+/**
+ * Its description.
+ */
+note: string, };
+
+type BalanceReport = {
+/**
+ * The controller's `leveret.cluster.balance`, unless the controller has not answered recently.
+ */
+mode: string | null,
+/**
+ * The reason why the controller makes no load decisions at present.
+ */
+waiting: string | null,
+/**
+ * The broker sets.
+ */
+sets: Array<SetBalance>,
+/**
+ * The nodes that have reported recently.
+ */
+nodes: Array<NodeLoad>,
+/**
+ * The queues that an operator has placed.
+ */
+pinned: Array<PinnedQueue>,
+/**
+ * The recent decisions, oldest first.
+ */
+decisions: Array<Decision>, };
+
+type BindingRow = { source: string, vhost: string, destination: string, destination_type: string, routing_key: string, arguments: JsonValue,
+/**
+ * Absent in definitions.
+ */
+properties_key?: string | null, };
+
+type ChannelRow = { name: string, vhost: string, user: string, user_who_performed_action: string, node: string, state: string, number: number, connection_details: ConnectionName, confirm: boolean, transactional: boolean, prefetch_count: number, global_prefetch_count: number, consumer_count: number, messages_uncommitted: number, acks_uncommitted: number, messages_unacknowledged: number, messages_unconfirmed: number, pending_raft_commands: number, cached_segments: number, reductions: number, reductions_details: Rate, message_stats: { [key in string]: JsonValue }, consumer_details?: Array<ConsumerRow> | null, publishes?: Array<JsonValue> | null, deliveries?: Array<JsonValue> | null, };
+
+type ConfigurationRow = {
+/**
+ * The key.
+ */
+key: string,
+/**
+ * The value in effect.
+ */
+value: string,
+/**
+ * The default value.
+ */
+default: string,
+/**
+ * Where the value comes from: `default`, `file`, `environment`, `option` or `command`.
+ */
+source: string,
+/**
+ * The file and line, environment variable or option that sets it.
+ */
+place: string | null,
+/**
+ * Whether a reload has changed it.
+ */
+reloaded: boolean,
+/**
+ * Whether a change takes effect only at a restart.
+ */
+needs_restart: boolean,
+/**
+ * The value that it will have after a restart, if that differs.
+ */
+after_restart: string | null,
+/**
+ * A description of the key.
+ */
+about: string,
+/**
+ * The reason why the key is accepted but ignored.
+ */
+without_effect: string | null, };
+
+type ConnectionName = { name: string, peer_host: string, peer_port: number, };
+
+type ConnectionRow = { name: string, vhost: string, user: string, user_who_performed_action: string, node: string, protocol: string, type: string, state: string,
+/**
+ * The reason for which an operator has blocked publishing.
+ */
+held: string | null, connected_at: number, host: string, port: number, peer_host: string, peer_port: number, auth_mechanism: string, timeout: number, frame_max: number, channel_max: number, channels: number, client_properties: JsonValue, client_id?: JsonValue | null, container_id?: JsonValue | null, user_provided_name?: JsonValue | null, ssl: boolean, ssl_protocol: string | null, ssl_key_exchange: string | null, ssl_cipher: string | null, ssl_hash: string | null, peer_cert_subject: string | null, peer_cert_issuer: string | null, peer_cert_serial_number: string | null, peer_cert_validity: string | null, recv_cnt: number, send_cnt: number, send_pend: number, reductions: number, reductions_details: Rate, } & Sampled<'recv_oct' | 'send_oct'>;
+
+type ConsumerChannel = { name: string, user: string, node: string, connection_name: string, peer_host: string, peer_port: number, number: number, };
+
+type ConsumerRow = { consumer_tag: string, activity_status: string, active: boolean, ack_required: boolean, exclusive: boolean, prefetch_count: number, arguments: JsonValue, consumer_timeout: number, queue: QueueName, channel_details: ConsumerChannel,
+/**
+ * Null unless the consumer's node has a replica of the queue.
+ */
+messages_unacknowledged: number | null,
+/**
+ * In ms.
+ */
+oldest_unacknowledged_age: number | null,
+/**
+ * Null unless the consumer is the only one on its channel.
+ */
+ack_rate: number | null, };
+
+type CreatedAccessKey = {
+/**
+ * Its secret.
+ */
+secret: string,
+/**
+ * The access key ID.
+ */
+id: string,
+/**
+ * The user whose permissions the key has.
+ */
+user: string,
+/**
+ * The virtual host that it gives access to.
+ */
+vhost: string,
+/**
+ * Its creation time, in milliseconds since the Unix epoch.
+ */
+created_at: number,
+/**
+ * Its description.
+ */
+note: string, };
+
+type Decision = {
+/**
+ * Its time, in milliseconds since the Unix epoch.
+ */
+time: number,
+/**
+ * Its description, with the figures that led to it.
+ */
+text: string, };
+
+type DiskBytes = {
+/**
+ * The space of the messages that are still needed.
+ */
+live: number,
+/**
+ * The space of messages that are gone, which the node frees in the background.
+ */
+reclaimable: number,
+/**
+ * The sum of both.
+ */
+total: number, };
+
+type DoctorReport = {
+/**
+ * `ok`, or the name of the worst severity.
+ */
+status: string,
+/**
+ * The node that made the report. This field and the counts are absent if the node is not serving.
+ */
+node: string | null,
+/**
+ * The number of nodes.
+ */
+nodes: number | null,
+/**
+ * The number of broker sets.
+ */
+sets: number | null,
+/**
+ * The findings, worst first.
+ */
+findings: Array<Finding>,
+/**
+ * Present while the topology or a broker set has no quorum.
+ */
+outage: OutageSummary | null, };
+
+type ExchangeRow = { name: string, vhost: string, type: string, durable: boolean, auto_delete: boolean, internal: boolean, arguments: JsonValue, policy?: string | null, message_stats?: JsonValue | null, messages_delayed?: number | null, incoming?: Array<JsonValue> | null, outgoing?: Array<JsonValue> | null, };
+
+type Finding = {
+/**
+ * Its severity.
+ */
+severity: Severity,
+/**
+ * Its category.
+ */
+kind: FindingKind,
+/**
+ * The affected node, broker set or queue.
+ */
+subject: string,
+/**
+ * A description of the problem.
+ */
+problem: string,
+/**
+ * The recommended next step.
+ */
+action: string, };
+
+type FindingKind = "majority" | "node" | "disk" | "memory" | "certificate" | "consumer" | "queue" | "connection" | "release" | "voters" | "shovel" | "subscription" | "placement" | "federation" | "setting" | "authentication" | "divergence" | "bucket" | "other";
+
+type MemberStatus = {
+/**
+ * The node's name, unless the node has left the cluster.
+ */
+node: string | null,
+/**
+ * `leader`, `follower`, `learner`, `starting`, or `away` if the node did not respond.
+ */
+state: string,
+/**
+ * The number of log entries that it lacks.
+ */
+entries_behind: number | null,
+/**
+ * The time since its last response to the leader.
+ */
+last_contact_ms: number | null,
+/**
+ * The index of its last log entry.
+ */
+last_entry: number | null,
+/**
+ * The last index that it has applied.
+ */
+last_applied: number | null,
+/**
+ * The size of its log.
+ */
+log_bytes: number | null, };
+
+type NodeLoad = {
+/**
+ * The node's name.
+ */
+name: string,
+/**
+ * Its CPU time, in percent of its cores.
+ */
+cpu: number,
+/**
+ * The used share of its disk, in percent. The disk alarm is raised at 100.
+ */
+disk_used: number,
+/**
+ * The bytes that it can write before the disk alarm is raised.
+ */
+disk_headroom: number, };
+
+type NodeProcess = { os_pid: string, processors: number, uptime: number, run_queue: number, fd_total: number, sockets_total: number, proc_total: number, mem_limit: number, disk_free_limit: number, net_ticktime: number, mem_alarm: boolean, disk_free_alarm: boolean, mem_calculation_strategy: string, rates_mode: string, db_dir: string, config_files: Array<string>, log_files: Array<string>, applications: Array<JsonValue>, auth_mechanisms: Array<JsonValue>, cluster_links: Array<JsonValue>, exchange_types: JsonValue, contexts: JsonValue, metrics_gc_queue_length: { [key in string]: JsonValue }, ra_open_file_metrics: { [key in string]: JsonValue }, rabbitmq_version: string, leveret_version: string, erlang_version: string, erlang_full_version: string, crypto_lib_version: string, };
+
+type NodeRow = { name: string, type: string, role: string, zone: string | null, running: boolean, being_drained: boolean, partitions: Array<string>, enabled_plugins: Array<string>,
+/**
+ * Bytes by category, or `not_available`.
+ */
+memory?: JsonValue | null, } & NodeProcess & Sampled<'fd_used' | 'sockets_used' | 'proc_used' | 'mem_used' | 'disk_free'>;
+
+type OutageSummary = {
+/**
+ * The unreachable nodes, and the Raft groups that have no quorum.
+ */
+cause: string,
+/**
+ * The consequences for clients.
+ */
+effect: string,
+/**
+ * The recommended next step.
+ */
+action: string, };
+
+type Partition = {
+/**
+ * Its broker set.
+ */
+set: number,
+/**
+ * `active`, `draining` or `incoming`.
+ */
+state: string,
+/**
+ * False if the controller has marked its broker set as unavailable.
+ */
+available: boolean,
+/**
+ * Whether it stores messages but delivers none until the older partitions have drained.
+ */
+held: boolean,
+/**
+ * Its ready and unacknowledged messages, if they could be counted.
+ */
+messages: number | null, };
+
+type PermissionRow = { user: string, vhost: string, configure: string, write: string, read: string, };
+
+type PinnedQueue = {
+/**
+ * Its virtual host.
+ */
+vhost: string,
+/**
+ * Its name.
+ */
+name: string,
+/**
+ * The broker sets of its active partitions.
+ */
+sets: Array<number>, };
+
+type PolicyRow = { vhost: string, name: string, pattern: string, "apply-to": string, definition: JsonValue, priority: number, };
+
+type QueueConsumerTags = { exclusive_consumer_tag: string | null, single_active_consumer_tag: string | null, };
+
+type QueueCounts = { messages: number, messages_ready: number, messages_unacknowledged: number, messages_delayed: number,
+/**
+ * The delivery limit that holds ready messages back.
+ */
+limited_by: string | null,
+/**
+ * For how many ms the same deliveries have filled that limit.
+ */
+limit_filled_for?: number | null,
+/**
+ * True if a partition is in an unavailable broker set.
+ */
+counts_partial?: boolean | null, };
+
+type QueueDetails = { consumer_details: Array<ConsumerRow>, incoming: Array<JsonValue>, deliveries: Array<JsonValue>,
+/**
+ * The number of open connections that have published to the queue.
+ */
+publishers: number, tags: { [key in string]: string }, created_at: number | null, modified_at: number | null, partitions: Array<Partition>, move?: QueueMove | null, home_zone?: string | null, pinned: boolean, failover: string, };
+
+type QueueMove = { to: number, copied_bytes: number, total_bytes: number, };
+
+type QueueName = { name: string, vhost: string, };
+
+type QueueReplicas = { leader: string | null, members: Array<string>, online: Array<string>, };
+
+type QueueRow = { name: string, vhost: string, type: string, node: string, state: string, durable: boolean, auto_delete: boolean, exclusive: boolean, paused: boolean, internal: boolean, internal_owner: boolean, arguments: JsonValue, settings: JsonValue, effective_policy_definition: JsonValue, policy: string | null, operator_policy: string | null, storage_version: number,
+/**
+ * The subscription whose backlog the queue holds.
+ */
+subscription?: QueueSubscription | null, } & QueueReplicas & QueueCounts & QueueStatistics & QueueConsumerTags & QueueDetails & Sampled<never>;
+
+type QueueStatistics = { message_stats: { [key in string]: JsonValue }, consumers: number, active_consumers: number, consumer_utilisation: number, consumer_capacity: number, messages_ram: number, messages_ready_ram: number, messages_unacknowledged_ram: number, messages_persistent: number, messages_paged_out: number, messages_dlx: number, messages_retained: number, message_bytes: number, message_bytes_ready: number, message_bytes_unacknowledged: number, message_bytes_ram: number, message_bytes_persistent: number, message_bytes_paged_out: number, message_bytes_dlx: number, memory: number, reductions: number, reductions_details: Rate,
+/**
+ * By reason.
+ */
+messages_discarded: { [key in string]: number }, disk_bytes: DiskBytes, head_message_timestamp: number | null, owner_pid_details?: ConnectionName | null,
+/**
+ * A number, or `unlimited`.
+ */
+delivery_limit?: JsonValue | null, open_files?: { [key in string]: JsonValue } | null, };
+
+type QueueSubscription = { topic: string, name: string, };
+
+type Rate = { rate: number, };
+
+type SetBalance = {
+/**
+ * The set's ID.
+ */
+id: number,
+/**
+ * `normal`, `low_disk`, `retiring`, `disk_alarm`, `no_quorum` or `unavailable`.
+ */
+state: string,
+/**
+ * The used share of its fullest member's disk, in percent.
+ */
+disk_used: number | null,
+/**
+ * Its average load, if that is known.
+ */
+load: SetLoad | null, };
+
+type SetLoad = {
+/**
+ * Its utilisation in percent. It can exceed 100 if a capacity is configured.
+ */
+utilisation: number,
+/**
+ * Publishes and deliveries per second.
+ */
+rate: number,
+/**
+ * The mean time to write and sync entries, in microseconds.
+ */
+commit_micros: number,
+/**
+ * The body bytes of its ready and unacknowledged messages.
+ */
+message_bytes: number, };
+
+type SetStatus = {
+/**
+ * The set's ID. The topology has 0.
+ */
+id: number,
+/**
+ * Its display name.
+ */
+name: string,
+/**
+ * The name of its leader, if one is known.
+ */
+leader: string | null,
+/**
+ * The name of the node that should lead it.
+ */
+preferred_leader: string | null,
+/**
+ * Its home zone. That of the topology is the main zone.
+ */
+home_zone: string | null,
+/**
+ * The highest term that a replica reported.
+ */
+term: number | null,
+/**
+ * The number of its queues.
+ */
+queues: number,
+/**
+ * Whether it takes no new queues, and will be removed once it has none.
+ */
+retiring: boolean,
+/**
+ * The size of its log, on the leader if that is reachable.
+ */
+log_bytes: number | null,
+/**
+ * How that replica uses its disk. The topology has none.
+ */
+disk_bytes: DiskBytes | null,
+/**
+ * Its members, including those that are joining or leaving.
+ */
+members: Array<MemberStatus>,
+/**
+ * Its state, as in [`crate::balance::SetBalance`]. The topology has none.
+ */
+state: string | null,
+/**
+ * The used share of its fullest member's disk, in percent, if that is known.
+ */
+disk_used: number | null,
+/**
+ * Its average load, if that is known.
+ */
+load: SetLoad | null, };
+
+type Severity = "critical" | "warning";
+
+type TopicPermissionRow = { user: string, vhost: string, exchange: string, write: string, read: string, };
+
+type UserRow = { name: string, password_hash: string, hashing_algorithm: string, tags: Array<string>, limits: JsonValue, };
+
+type VhostRow = { name: string, description: string, default_queue_type: string, tags: Array<string>, tracing: boolean, protected_from_deletion: boolean,
+/**
+ * The account ID for SQS and SNS.
+ */
+account: string | null, metadata: JsonValue, cluster_state: { [key in string]: JsonValue }, } & Sampled<'messages' | 'messages_ready' | 'messages_unacknowledged'>;
