@@ -133,3 +133,22 @@ fn responses_of_other_releases_are_read() {
     let newer: ShovelRow = from_value(json!({"state": "paused"})).unwrap();
     assert_eq!(newer.state, ShovelRowState::Starting);
 }
+
+#[test]
+fn a_node_row_is_passed_on_unchanged() {
+    use crate::rows::{NodeProcess, NodeRow};
+    let down = json!({
+        "name": "a", "type": "disc", "role": "data", "zone": null, "running": false,
+        "being_drained": false, "partitions": [], "enabled_plugins": [],
+    });
+    let mut up = json!(NodeProcess::default());
+    for (name, value) in down.as_object().into_iter().flatten() {
+        up[name] = value.clone();
+    }
+    up["fd_used"] = json!(7);
+    for (sent, has_process) in [(down, false), (up, true)] {
+        let row: NodeRow = serde_json::from_value(sent.clone()).unwrap_or_default();
+        assert_eq!(row.report.process.is_some(), has_process);
+        assert_eq!(json!(row), sent);
+    }
+}
