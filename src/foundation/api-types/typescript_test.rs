@@ -64,7 +64,7 @@ fn web_ui_has_the_current_types() {
         rows::{QueueRow, ConnectionRow, ChannelRow, NodeRow, ExchangeRow, BindingRow, VhostRow},
         rows::{QueueReplicas, QueueCounts, QueueStatistics, QueueConsumerTags, QueueDetails, NodeProcess},
         rows::{UserRow, PermissionRow, TopicPermissionRow, PolicyRow},
-        balance::{BalanceReport}, configuration::{ConfigurationRow}, doctor::{DoctorReport, OutageSummary},
+        balance::{BalanceReport}, configuration::{ConfigurationRow}, doctor::{DoctorReport},
         keys::{AccessKeyRow, CreatedAccessKey}, sets::{SetStatus}
     }
     let current = HEADER.to_owned() + &all.1.into_values().collect::<String>();

@@ -15,19 +15,19 @@ import { table } from './table.js';
  */
 export function bindings(page, { vhost, name, kind, end }) {
   const incoming = end === 'destination';
-  /** @param {any} row */
+  /** @param {BindingRow} row */
   const remove = async (row) => {
     const source = row.source || 'amq.default';
     const text = `Messages with the routing key “${row.routing_key}” will no longer be routed from ${source} to ${row.destination}. Queued messages are not affected.`;
     if (!(await confirm({ title: 'Unbind', text, action: 'Unbind' }))) return;
     const letter = row.destination_type === 'queue' ? 'q' : 'e';
     await act(
-      () => page.api.delete(path`bindings/${vhost}/e/${row.source}/${letter}/${row.destination}/${row.properties_key}`),
+      () => page.api.delete(path`bindings/${vhost}/e/${row.source}/${letter}/${row.destination}/${String(row.properties_key)}`),
       'Binding removed.',
     );
     page.refresh();
   };
-  /** @param {any} row */
+  /** @param {BindingRow} row */
   const otherEnd = (row) => {
     const [type, at] = incoming ? ['exchange', row.source] : [row.destination_type, row.destination];
     return at === '' ? '(Default exchange binding)' : link(type === 'queue' ? to.queue(vhost, at) : to.exchange(vhost, at), at);
@@ -80,7 +80,7 @@ export function bindings(page, { vhost, name, kind, end }) {
         suggest: async (text) =>
           (
             await page.api.get(path`${incoming ? 'exchanges' : 'queues'}/${vhost}`, { page: 1, page_size: 20, name: text, columns: 'name' })
-          ).items.map((/** @type {any} */ one) => one.name),
+          ).items.map((/** @type {QueueRow | ExchangeRow} */ one) => one.name),
       },
       { name: 'routing_key', label: 'Routing key' },
       { name: 'arguments', label: 'Arguments', kind: 'arguments' },
@@ -103,7 +103,7 @@ export function bindings(page, { vhost, name, kind, end }) {
       return 'Binding added.';
     },
   });
-  /** @param {any[]} rows */
+  /** @param {BindingRow[]} rows */
   const show = (rows) => [
     list.show(rows),
     page.may('read', vhost, incoming ? undefined : name) &&

@@ -36,9 +36,11 @@ export const lagColumns = (page) =>
 /** The overview lists consumers that hold an unacknowledged message for at least this many ms. */
 const SLOW_CONSUMER_AGE = 60_000;
 
-/** Returns up to five slow consumers, slowest first. @param {import('./page.js').Page} page @returns {Promise<any[]>} */
+/** Returns up to five slow consumers, slowest first. @param {import('./page.js').Page} page @returns {Promise<ConsumerRow[]>} */
 export async function slowestConsumers(page) {
   const query = { page: 1, page_size: 5, sort: 'oldest_unacknowledged_age', sort_reverse: true };
   const response = await page.api.get(page.within('consumers'), query);
-  return (response.items ?? response).slice(0, 5).filter((/** @type {any} */ one) => one.oldest_unacknowledged_age >= SLOW_CONSUMER_AGE);
+  return (response.items ?? response)
+    .slice(0, 5)
+    .filter((/** @type {ConsumerRow} */ one) => Number(one.oldest_unacknowledged_age) >= SLOW_CONSUMER_AGE);
 }

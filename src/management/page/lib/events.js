@@ -33,8 +33,8 @@ export function eventPoller(page, onEvents) {
       // Other brokers report only the uptime of each node.
       const nodes = await page.api.get('nodes', { columns: 'name,uptime' });
       events = nodes
-        .filter((/** @type {any} */ node) => node.uptime > 0)
-        .map((/** @type {any} */ node) => ({ at: Date.now() - node.uptime, kind: 'node', what: `${node.name}: started` }));
+        .filter((/** @type {NodeRow} */ node) => node.uptime > 0)
+        .map((/** @type {NodeRow} */ node) => ({ at: Date.now() - node.uptime, kind: 'node', what: `${node.name}: started` }));
     }
     onEvents(events);
   }

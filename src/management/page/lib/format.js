@@ -70,10 +70,10 @@ export const COUNT_HELP = {
 /** The sum, or NaN if any value is unknown. @param {any[]} values @returns {number} */
 export const sum = (values) => values.reduce((total, value) => total + (value ?? NaN), 0);
 
-/** Every message that deleting this queue would lose, or NaN if that is unknown. @param {any} queue */
+/** Every message that deleting this queue would lose, or NaN if that is unknown. @param {QueueRow} queue */
 export const storedMessages = (queue) => sum([queue.messages, queue.messages_delayed ?? 0]);
 
-/** Describes a queue's contents in a few words. @param {any} queue */
+/** Describes a queue's contents in a few words. @param {QueueRow} queue */
 export function queueContents({ messages, messages_delayed: delayed }) {
   if (messages > 0) return plural(messages, 'message');
   if (delayed > 0) return `${number(delayed)} delayed`;

@@ -10,7 +10,7 @@ import { table } from './table.js';
 /** The broker shortens the queue names of a longer client ID, so the UI cannot derive them. */
 const CLIENT_ID_BYTES_MAX = 255 - 'mqtt-subscription-qos0'.length;
 
-/** @param {any} connection */
+/** @param {ConnectionRow} connection */
 export const isMqtt = (connection) => Boolean(connection.protocol?.includes('MQTT'));
 
 /** A binding has the filter as an argument if its routing key does not lead back to it. @param {any} binding */

@@ -6,14 +6,13 @@ import { facts, link, to } from './components.js';
 /** @typedef {import('./dom.js').Child} Child */
 /** @typedef {import('./page.js').Page} Page */
 
-/** A follower still names a leader that has just become unreachable. @param {any} set */
-export const leaderless = (set) =>
-  !set.leader || set.members.some((/** @type {any} */ member) => member.node === set.leader && member.state === 'away');
+/** A follower still names a leader that has just become unreachable. @param {SetStatus} set */
+export const leaderless = (set) => !set.leader || set.members.some((member) => member.node === set.leader && member.state === 'away');
 
-/** @param {any} set */
-const hasQuorum = (set) => 2 * set.members.filter((/** @type {any} */ member) => member.state !== 'away').length > set.members.length;
+/** @param {SetStatus} set */
+const hasQuorum = (set) => 2 * set.members.filter((member) => member.state !== 'away').length > set.members.length;
 
-/** @param {any} set */
+/** @param {SetStatus} set */
 const isTopology = (set) => set.id === 0;
 
 /** @param {Child[]} items */
@@ -22,7 +21,7 @@ const commaSeparated = (items) => items.map((item, at) => [at > 0 && ', ', item]
 /**
  * @typedef {object} Outage
  * @property {string[]} down the nodes that are unreachable
- * @property {any[]} sets the broker sets without a leader
+ * @property {SetStatus[]} sets the broker sets without a leader
  * @property {boolean} topology whether the topology has no leader
  * @property {boolean} electing whether everything that lacks a leader has a quorum to elect one
  * @property {boolean} setsKnown whether the state of the broker sets is known
@@ -30,8 +29,8 @@ const commaSeparated = (items) => items.map((item, at) => [at > 0 && ', ', item]
 
 /**
  * Returns null while the cluster is healthy.
- * @param {any[]} [nodes] the response of `nodes`
- * @param {any[] | null} [sets] the response of `leveret/sets`
+ * @param {NodeRow[]} [nodes] the response of `nodes`
+ * @param {SetStatus[] | null} [sets] the response of `leveret/sets`
  * @returns {Outage | null}
  */
 export function findOutage(nodes = [], sets) {
@@ -39,7 +38,7 @@ export function findOutage(nodes = [], sets) {
   // Either response is enough to name the nodes.
   const unreachable = (sets ?? []).flatMap((set) => set.members).filter((member) => member.state === 'away' && member.node);
   const down = [
-    ...new Set([...nodes.filter((node) => !node.running).map((node) => node.name), ...unreachable.map((member) => member.node)]),
+    ...new Set([...nodes.filter((node) => !node.running).map((node) => node.name), ...unreachable.map((member) => String(member.node))]),
   ];
   if (withoutLeader.length === 0 && down.length === 0) return null;
   return {
@@ -54,7 +53,7 @@ export function findOutage(nodes = [], sets) {
 /** @param {Outage} found */
 const lacksLeader = (found) => found.topology || found.sets.length > 0;
 
-/** Whether the outage's entry says what a health check finding says. @param {Outage | null} found @param {any} finding */
+/** Whether the outage's entry says what a health check finding says. @param {Outage | null} found @param {Finding} finding */
 export const covers = (found, finding) =>
   found !== null && (finding.kind === 'majority' ? lacksLeader(found) : finding.kind === 'node' && found.down.includes(finding.subject));
 
@@ -83,7 +82,7 @@ function cause(found) {
   ];
 }
 
-/** @param {any[]} queues */
+/** @param {QueueRow[]} queues */
 const affectedQueues = (queues) =>
   queues.length > 0 &&
   h(
@@ -94,7 +93,7 @@ const affectedQueues = (queues) =>
     '.',
   );
 
-/** @param {Outage} found @param {any[]} queues */
+/** @param {Outage} found @param {QueueRow[]} queues */
 function effect(found, queues) {
   const { down, sets, topology, setsKnown } = found;
   const affected = sum(sets.map((set) => set.queues));
@@ -112,10 +111,9 @@ function effect(found, queues) {
   return [h('p', sentences.filter(Boolean).join(' ')), affectedQueues(queues)];
 }
 
-/** Prefers the advice of the health checks, which is more specific. @param {Outage} found @param {any} doctor */
+/** Prefers the advice of the health checks, which is more specific. @param {Outage} found @param {DoctorReport} [doctor] */
 function nextStep(found, doctor) {
   if (doctor?.outage && lacksLeader(found)) return doctor.outage.action.replace(/`(.*?)`/g, '“$1”');
-  /** @type {any[]} */
   const findings = doctor?.findings ?? [];
   const quorums = findings.filter((finding) => finding.kind === 'majority' && covers(found, finding));
   // No broker set can be recovered before the topology.
@@ -126,7 +124,7 @@ function nextStep(found, doctor) {
   return only || 'Start the unreachable nodes, or repair the network. Their logs may show the reason.';
 }
 
-/** @param {any[]} findings */
+/** @param {Finding[]} findings */
 const details = (findings) =>
   findings.length > 0 &&
   h(
@@ -143,7 +141,7 @@ const details = (findings) =>
 const entry = (title, ...content) =>
   h('section', { class: 'attention outage', 'aria-label': 'Outage', 'data-testid': 'outage' }, h('h2', title), content);
 
-/** Renders an outage for a user who can see queues, but not nodes or broker sets. @param {any[]} queues some of the unavailable queues */
+/** Renders an outage for a user who can see queues, but not nodes or broker sets. @param {QueueRow[]} queues some of the unavailable queues */
 export const queueOutageEntry = (queues) =>
   queues.length > 0 &&
   entry(
@@ -158,8 +156,8 @@ export const queueOutageEntry = (queues) =>
 /**
  * Renders an outage that `findOutage` returned.
  * @param {Outage | null} found
- * @param {any} [doctor] the response of `leveret/doctor`
- * @param {any[]} [queues] some of the unavailable queues
+ * @param {DoctorReport} [doctor] the response of `leveret/doctor`
+ * @param {QueueRow[]} [queues] some of the unavailable queues
  */
 export const outageEntry = (found, doctor, queues = []) =>
   found !== null &&
@@ -170,10 +168,10 @@ export const outageEntry = (found, doctor, queues = []) =>
       ['Effect', effect(found, queues)],
       ['Next step', nextStep(found, doctor)],
     ]),
-    details((doctor?.findings ?? []).filter((/** @type {any} */ finding) => covers(found, finding))),
+    details((doctor?.findings ?? []).filter((finding) => covers(found, finding))),
   );
 
-/** Renders nothing while the cluster is healthy. @param {any[]} [nodes] @param {any[] | null} [sets] */
+/** Renders nothing while the cluster is healthy. @param {NodeRow[]} [nodes] @param {SetStatus[] | null} [sets] */
 export const outage = (nodes, sets) => outageEntry(findOutage(nodes, sets));
 
 /** Renders the line above every page, or nothing while the cluster is healthy. @param {any} summary the response of `leveret/outage` */
@@ -209,7 +207,7 @@ export function incompleteList(page) {
 /** Warns about data from a replica whose Raft group has no leader. @param {string} warning @param {Child} reason */
 export const staleNotice = (warning, reason) => h('p', { role: 'status', 'data-testid': 'stale' }, h('strong', warning), ' ', reason);
 
-/** @param {any} queue */
+/** @param {QueueRow} queue */
 export const isUnavailable = (queue) => ['down', 'minority'].includes(queue.state);
 
 /** Whether totals would leave out messages. Only the leader of a broker set counts them. @param {Outage | null} found */
@@ -226,7 +224,7 @@ export const knownTotals = (totals, found) => (hidesMessages(found) ? withoutFie
 
 /**
  * Removes the placeholders from a queue. The API reports zeros for a queue that is down, and names a node even if the queue has no leader.
- * @param {any} queue
+ * @param {QueueRow} queue
  */
 export function knownQueueFields(queue) {
   if (queue.state === 'minority') return { ...queue, node: undefined };

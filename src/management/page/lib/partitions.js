@@ -14,25 +14,25 @@ const FAILOVER = {
   wait: 'publishers wait until the broker set returns',
 };
 
-/** @param {any} move */
+/** @param {QueueMove} move */
 const moveProgress = (move) => `to set ${move.to}, ${Math.floor((100 * move.copied_bytes) / Math.max(move.total_bytes, 1))}% copied`;
 
-/** Marks a queue whose message counts are incomplete or may be out of date. @param {any} queue */
+/** Marks a queue whose message counts are incomplete or may be out of date. @param {QueueRow} queue */
 export const countsBadge = (queue) =>
   queue.counts_partial ? badge('partial counts', 'warn', PARTIAL) : queue.state === 'minority' && badge('may be stale', 'warn', STALE);
 
-/** Warns if the figures of any of these queues come from a replica without a leader. @param {any[]} queues */
+/** Warns if the figures of any of these queues come from a replica without a leader. @param {QueueRow[]} queues */
 export const minorityNotice = (queues) =>
   queues.some((queue) => queue.state === 'minority') &&
   staleNotice('The figures may be out of date.', queues.length === 1 ? STALE : 'At least one of the queues has no leader.');
 
-/** Explains why a queue's figures are unknown, incomplete or out of date. @param {any} queue */
+/** Explains why a queue's figures are unknown, incomplete or out of date. @param {QueueRow} queue */
 export const countsNotice = (queue) =>
   queue.state === 'down'
     ? h('p', { role: 'status' }, h('strong', 'The figures are unknown. '), 'The queue, or one of its partitions, is unavailable.')
     : partialNotice(queue) || minorityNotice([queue]);
 
-/** Explains incomplete counts and held messages. @param {any} queue */
+/** Explains incomplete counts and held messages. @param {QueueRow} queue */
 const partialNotice = (queue) =>
   queue.counts_partial &&
   h(
@@ -40,7 +40,7 @@ const partialNotice = (queue) =>
     { role: 'status', 'data-testid': 'partial' },
     h('strong', 'The message counts are partial. '),
     PARTIAL,
-    queue.partitions?.some((/** @type {any} */ part) => part.held) && ' To keep the order, new messages are held until that set returns.',
+    queue.partitions?.some((part) => part.held) && ' To keep the order, new messages are held until that set returns.',
   );
 
 /**
@@ -73,7 +73,7 @@ export function partitionsSection(page) {
       { id: 'messages', label: 'Messages', number: true },
     ],
   });
-  return (/** @type {any} */ queue) =>
+  return (/** @type {QueueRow} */ queue) =>
     queue.partitions?.length > 0 &&
     section(
       'queue-partitions',

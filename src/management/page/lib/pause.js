@@ -5,7 +5,7 @@ import { h } from './dom.js';
 
 const EFFECT = 'The queue accepts messages but delivers none. Consumers stay connected, and can acknowledge the messages that they hold.';
 
-/** Both are absent if the broker cannot pause queues. @param {import('./page.js').Page} page @param {any} queue */
+/** Both are absent if the broker cannot pause queues. @param {import('./page.js').Page} page @param {QueueRow} queue */
 export function pauseControls(page, { vhost, name, paused }) {
   const action = paused ? 'resume' : 'pause';
   const label = paused ? 'Resume deliveries' : 'Pause deliveries';

@@ -27,7 +27,7 @@ const TOPIC_PATTERNS = [
  */
 export const suggestNames = (page, list) => async (/** @type {string} */ text) => {
   const found = await page.api.get(list, { page: 1, page_size: 20, name: text, columns: 'name' });
-  return found.items.map((/** @type {any} */ one) => one.name).filter(Boolean);
+  return found.items.map((/** @type {QueueRow | ExchangeRow} */ one) => one.name).filter(Boolean);
 };
 
 /**
@@ -106,7 +106,9 @@ export function permissionsEditor(page, { user, vhost, topics = false }) {
       user === undefined
         ? { id: 'user', label: 'User', show: (row) => link(`#/${path`users/${row.user}`}`, row.user) }
         : { id: 'vhost', label: 'Virtual host', show: (row) => link(`#/${path`vhosts/${row.vhost}`}`, row.vhost) },
-      ...(topics ? [{ id: 'exchange', label: 'Exchange', show: (/** @type {any} */ row) => row.exchange || '(AMQP default)' }] : []),
+      ...(topics
+        ? [{ id: 'exchange', label: 'Exchange', show: (/** @type {TopicPermissionRow} */ row) => row.exchange || '(AMQP default)' }]
+        : []),
       ...patterns.map(([id, label]) => ({ id, label, show: (/** @type {any} */ row) => h('code', row[id] === '' ? '(none)' : row[id]) })),
       {
         id: 'change',

@@ -7,23 +7,23 @@ import { minorityNotice } from './partitions.js';
 
 /** @typedef {import('./page.js').Page} Page */
 
-/** Whether this is the holding queue of an `x-delayed-message` exchange. A purge removes all its messages. @param {any} queue */
+/** Whether this is the holding queue of an `x-delayed-message` exchange. A purge removes all its messages. @param {QueueRow} queue */
 const isHoldingQueue = (queue) => queue.name.startsWith('amq.delayed.');
 
-/** Whether a purge would leave delayed messages in this queue. @param {any} queue */
+/** Whether a purge would leave delayed messages in this queue. @param {QueueRow} queue */
 const keepsDelayed = (queue) => queue.messages_delayed > 0 && !isHoldingQueue(queue);
 
-/** @param {any} queue */
+/** @param {QueueRow} queue */
 const hasGroups = (queue) => Boolean(queue.arguments?.['x-message-groups']);
 const GROUPS_EXCEPTION = ', except those that SQS clients have received from a queue with message groups';
 
-/** @param {any} queue */
+/** @param {QueueRow} queue */
 const keepsDeadLetters = (queue) =>
   (queue.arguments?.['x-dead-letter-strategy'] ?? queue.effective_policy_definition?.['dead-letter-strategy']) === 'at-least-once';
 
 /**
  * Asks the user to confirm a purge.
- * @param {any[]} queues
+ * @param {QueueRow[]} queues
  * @param {{ title: string, names: string, action: string, type?: string }} question `names` lists the queues
  * @returns {Promise<{ delayed: boolean } | null>} whether to delete the delayed messages too, or null if the user cancelled
  */
@@ -60,6 +60,6 @@ export async function confirmPurge(queues, { names, ...question }) {
   return (await confirm({ ...question, text })) ? { delayed } : null;
 }
 
-/** Purges a queue. @param {Page} page @param {any} queue @param {{ delayed: boolean }} choice */
+/** Purges a queue. @param {Page} page @param {QueueRow} queue @param {{ delayed: boolean }} choice */
 export const purge = (page, queue, { delayed }) =>
   page.api.delete(path`queues/${queue.vhost}/${queue.name}/contents`, { delayed: (delayed && keepsDelayed(queue)) || undefined });

@@ -62,7 +62,7 @@ export const queueHeader = (page, queue, currentTab, title) => [
   queueTabs(page, queue, currentTab),
 ];
 
-/** Names the subscription whose backlog a queue holds, if there is one. @param {any} queue */
+/** Names the subscription whose backlog a queue holds, if there is one. @param {QueueRow} queue */
 export const subscriptionNote = ({ vhost, subscription }) =>
   subscription &&
   h(
@@ -93,7 +93,7 @@ export const destinationField = (page, vhost, name, overrides) => ({
   check: (value) => (value === name ? 'The destination must be a different queue.' : undefined),
   suggest: async (text) =>
     (await page.api.get(path`queues/${vhost}`, { page: 1, page_size: 20, name: text, columns: 'name' })).items.map(
-      (/** @type {any} */ one) => one.name,
+      (/** @type {QueueRow} */ one) => one.name,
     ),
   ...overrides,
 });

@@ -7,7 +7,7 @@ import { table } from './table.js';
 
 /** @typedef {import('./table.js').Column} Column */
 
-/** @param {any} connection */
+/** @param {ConnectionRow} connection */
 export const isAmqp10 = (connection) => Boolean(connection.protocol?.endsWith('AMQP 1-0'));
 
 /** @type {Column[]} */

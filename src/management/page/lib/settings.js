@@ -50,7 +50,7 @@ const NUMBERS = [
 ];
 const DEAD_LETTER_HELP = 'Receives the messages that this queue dead-letters. It takes precedence over a dead letter exchange.';
 
-/** The value in effect and its origin, if there is one. @param {any} queue @param {{ key: string, capped?: boolean }} setting */
+/** The value in effect and its origin, if there is one. @param {QueueRow} queue @param {{ key: string, capped?: boolean }} setting */
 export function effective(queue, { key, capped }) {
   const own = queue.settings?.[key] ?? queue.arguments?.[`x-${key}`];
   const policy = capped ? queue.effective_policy_definition?.[key] : undefined;
@@ -60,7 +60,7 @@ export function effective(queue, { key, capped }) {
 
 /**
  * The exchange and routing key of a queue's dead letters, if it has any.
- * @param {any} queue @returns {{ exchange: string, key?: string } | undefined}
+ * @param {QueueRow} queue @returns {{ exchange: string, key?: string } | undefined}
  */
 export function deadLetterTarget(queue) {
   const own = queue.settings?.[DEAD_LETTER_QUEUE];
@@ -71,7 +71,7 @@ export function deadLetterTarget(queue) {
   return exchange === undefined ? undefined : { exchange, key: declared('dead-letter-routing-key') };
 }
 
-/** @param {any} queue */
+/** @param {QueueRow} queue */
 function deadLetters(queue) {
   const target = deadLetterTarget(queue);
   if (!target) return 'none';
@@ -80,7 +80,7 @@ function deadLetters(queue) {
   return ['through exchange ', link(to.exchange(queue.vhost, exchange), exchange || '(AMQP default)'), key && `, routing key ${key}`];
 }
 
-/** The section on a queue's page. Streams, and queues of other brokers, have none. @param {Page} page @param {any} queue */
+/** The section on a queue's page. Streams, and queues of other brokers, have none. @param {Page} page @param {QueueRow} queue */
 export function settings(page, queue) {
   if (!queue.settings || queue.type === 'stream') return false;
   /** @type {import('./components.js').Fact[]} */
@@ -97,7 +97,7 @@ export function settings(page, queue) {
   ]);
 }
 
-/** @param {Page} page @param {any} queue */
+/** @param {Page} page @param {QueueRow} queue */
 function edit(page, { vhost, name, settings: before }) {
   open(`Settings of ${name}`, (close) => [
     h('p', { class: 'hint' }, 'A setting overrides the queue argument of the same name. Clear a field to remove the setting.'),

@@ -23,13 +23,13 @@ export const wrappedName = (name) =>
 /** @param {string} state */
 const stateOf = (state) => state && badge(state, ['running', 'idle'].includes(state) ? '' : state === 'flow' ? 'warn' : 'bad');
 
-/** @param {any} channel */
+/** @param {ChannelRow} channel */
 const mode = (channel) => [
   channel.confirm && badge('C', '', 'publisher confirms enabled'),
   channel.transactional && badge('T', '', 'transactional'),
 ];
 
-/** @param {any} channel */
+/** @param {ChannelRow} channel */
 const prefetch = (channel) => [
   channel.prefetch_count > 0 && number(channel.prefetch_count),
   channel.global_prefetch_count > 0 && ` ${number(channel.global_prefetch_count)} (global)`,

@@ -15,22 +15,22 @@ export default {
   routes: { '#/cluster-name': cluster },
 };
 
-/** @param {any} node */
+/** @param {NodeRow} node */
 const version = (node) =>
   node.leveret_version ?? node.rabbitmq_version ?? node.applications?.find((/** @type {any} */ one) => one.name === 'rabbit')?.version;
 
 /**
  * Sums up the nodes and replicas of each zone. The lag is unknown if no leader reports that of one of its replicas.
- * @param {any[]} nodes
- * @param {any[] | null | undefined} sets
+ * @param {NodeRow[]} nodes
+ * @param {SetStatus[] | null | undefined} sets
  */
 function zoneRows(nodes, sets) {
   const names = [...new Set(nodes.map((node) => node.zone).filter(Boolean))].sort();
   return names.map((name) => {
     const here = nodes.filter((node) => node.zone === name);
-    const isHere = (/** @type {string} */ member) => here.some((node) => node.name === member);
+    const isHere = (/** @type {string | null} */ member) => here.some((node) => node.name === member);
     const replicas = sets?.flatMap((set) => set.members).filter((member) => isHere(member.node));
-    const lags = replicas?.map((member) => (member.state === 'leader' ? 0 : member.entries_behind));
+    const lags = replicas?.map((member) => (member.state === 'leader' ? 0 : (member.entries_behind ?? NaN)));
     return {
       name,
       nodes: here.length,
@@ -105,8 +105,8 @@ function cluster(page) {
     const members = loaded ?? [];
     const outage = findOutage(members, sets);
     const zoneList = zoneRows(members, sets);
-    const findings = (doctor?.findings ?? []).filter((/** @type {any} */ finding) => !covers(outage, finding));
-    const running = members.filter((/** @type {any} */ node) => node.running).length;
+    const findings = (doctor?.findings ?? []).filter((/** @type {Finding} */ finding) => !covers(outage, finding));
+    const running = members.filter((/** @type {NodeRow} */ node) => node.running).length;
     const versions = [...new Set(members.map(version).filter(Boolean))];
     rename ??= page.user.can('administrator') ? renameForm(page, name) : undefined;
     return [
@@ -127,7 +127,7 @@ function cluster(page) {
           h(
             'ul',
             { class: 'findings' },
-            findings.map((/** @type {any} */ one, /** @type {number} */ at) =>
+            findings.map((/** @type {Finding} */ one, /** @type {number} */ at) =>
               h(
                 'li',
                 { key: at },

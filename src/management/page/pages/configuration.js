@@ -26,10 +26,10 @@ export default {
 /** Labels for the API's `source` values. @type {Record<string, string>} */
 const SOURCES = { default: 'default', file: 'file', environment: 'environment', option: 'command line', command: 'command' };
 
-/** @param {any} key */
+/** @param {ConfigurationRow} key */
 const source = (key) => [SOURCES[key.source] ?? key.source, key.place].filter(Boolean).join(': ');
 
-/** @param {any} key */
+/** @param {ConfigurationRow} key */
 const awaitsRestart = (key) => key.after_restart !== null && key.after_restart !== undefined;
 
 /** @param {Page} page */
@@ -110,7 +110,7 @@ function configuration(page) {
             ' The configuration file was reloaded after the node started.',
           ),
         ),
-      keys.show(configuredOnly ? all.filter((/** @type {any} */ key) => key.source !== 'default' || awaitsRestart(key)) : all),
+      keys.show(configuredOnly ? all.filter((/** @type {ConfigurationRow} */ key) => key.source !== 'default' || awaitsRestart(key)) : all),
     ];
   };
 }

@@ -31,20 +31,20 @@ export default {
 const stateOf = (state) =>
   state && badge(state, state === 'running' ? '' : ['flow', 'blocking', 'blocked'].includes(state) ? 'warn' : 'bad');
 
-/** The badge for a connection on which an operator has blocked publishing. @param {any} one */
+/** The badge for a connection on which an operator has blocked publishing. @param {ConnectionRow} one */
 const blockedBadge = (one) => one.held && badge('publishing blocked', 'warn', one.held);
 
 /** 1.4 KiB/s @param {any} value bytes per second */
 const byteRate = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '–');
 
-/** @param {any} connection */
+/** @param {ConnectionRow} connection */
 const product = ({ client_properties: client = {} }) => [client.product, client.version].filter(Boolean).join(' ');
 
-/** A client's connection name, MQTT client ID or AMQP 1.0 container ID. @param {any} connection @returns {string | undefined} */
+/** A client's connection name, MQTT client ID or AMQP 1.0 container ID. @param {ConnectionRow} connection @returns {string | undefined} */
 const clientNameOf = ({ user_provided_name: name, client_properties: client, container_id: containerId }) =>
   name ?? client?.connection_name ?? client?.client_id ?? containerId;
 
-/** The client's name above the connection's addresses, or only the addresses. @param {any} one */
+/** The client's name above the connection's addresses, or only the addresses. @param {ConnectionRow} one */
 function nameCell(one) {
   const name = clientNameOf(one);
   if (!name) return link(to.connection(one.name), wrappedName(one.name));
@@ -53,11 +53,11 @@ function nameCell(one) {
 
 /**
  * Derives an application name by masking numbers and hashes: worker-1 and worker-2 match, as do orders-7f9c4 and orders-b21d0.
- * @param {any} connection
+ * @param {ConnectionRow} connection
  */
 export const applicationName = (connection) => (clientNameOf(connection) ?? '').replace(/(?=[a-f]*\d)[0-9a-f]{5,}|\d+/gi, '*');
 
-/** The attributes by which connections can be grouped. @type {Record<string, { label: string, of: (connection: any) => string }>} */
+/** The attributes by which connections can be grouped. @type {Record<string, { label: string, of: (connection: ConnectionRow) => string }>} */
 const GROUPS = {
   name: { label: 'Client name', of: applicationName },
   product: { label: 'Product', of: product },
@@ -161,8 +161,8 @@ function list(page) {
       ? [
           ...(page.leveret
             ? [
-                { label: 'Block publishing…', id: 'hold', run: (/** @type {any[]} */ rows) => block(page, rows) },
-                { label: 'Unblock', id: 'let-go', run: (/** @type {any[]} */ rows) => unblock(page, rows) },
+                { label: 'Block publishing…', id: 'hold', run: (/** @type {ConnectionRow[]} */ rows) => block(page, rows) },
+                { label: 'Unblock', id: 'let-go', run: (/** @type {ConnectionRow[]} */ rows) => unblock(page, rows) },
               ]
             : []),
           { label: 'Force close', danger: true, run: (rows) => close(page, rows) },
@@ -202,7 +202,7 @@ function list(page) {
         link(`#/connections?by=${page.query.get('by')}`, `All by ${by.label.toLowerCase()}`),
         ` › ${chosen || '(none)'}`,
       ),
-      connections.show(all.filter((/** @type {any} */ one) => by.of(one) === chosen)),
+      connections.show(all.filter((/** @type {ConnectionRow} */ one) => by.of(one) === chosen)),
       incompleteList(page),
     ];
   };
@@ -223,7 +223,7 @@ function streamList(page) {
   ];
 }
 
-/** @param {any[]} connections @param {(connection: any) => string} of */
+/** @param {ConnectionRow[]} connections @param {(connection: ConnectionRow) => string} of */
 function groups(connections, of) {
   /** @type {Map<string, any>} */
   const found = new Map();
@@ -297,14 +297,14 @@ const reasonField = () =>
 /** @param {HTMLElement} field */
 const reasonLabel = (field) => h('label', { class: 'field' }, h('span', 'Reason (sent to the client)'), field);
 
-/** @param {any[]} connections */
+/** @param {ConnectionRow[]} connections */
 const describeConnections = (connections) =>
   connections.length === 1 ? (clientNameOf(connections[0]) ?? connections[0].name) : plural(connections.length, 'connection');
 
 /**
  * Applies an action to many connections with bulk requests.
  * @param {Page} page
- * @param {any[]} connections
+ * @param {ConnectionRow[]} connections
  * @param {{ action: 'close' | 'block' | 'unblock', reason?: string }} request
  * @param {string} done
  */
@@ -319,7 +319,7 @@ const bulkAction = (page, connections, request, done) =>
     page.refresh();
   });
 
-/** Prompts for a reason, then blocks publishing on the connections. @param {Page} page @param {any[]} connections */
+/** Prompts for a reason, then blocks publishing on the connections. @param {Page} page @param {ConnectionRow[]} connections */
 async function block(page, connections) {
   const reason = reasonField();
   const text = [
@@ -331,13 +331,13 @@ async function block(page, connections) {
   return bulkAction(page, connections, { action: 'block', reason: reason.value.trim() }, 'blocked');
 }
 
-/** @param {Page} page @param {any[]} connections */
+/** @param {Page} page @param {ConnectionRow[]} connections */
 const unblock = (page, connections) => bulkAction(page, connections, { action: 'unblock' }, 'unblocked');
 
 /**
  * Prompts for a reason, then closes the connections.
  * @param {Page} page
- * @param {any[]} connections
+ * @param {ConnectionRow[]} connections
  * @param {number} [unacked] the number of unacknowledged messages, if known
  */
 async function close(page, connections, unacked) {
@@ -401,7 +401,7 @@ function connectionPage(page) {
     ]);
     const { capabilities, ...client } = without(connection.client_properties ?? {}, 'connection_name');
     const unackedCount = open?.reduce(
-      (/** @type {number} */ sum, /** @type {any} */ channel) => sum + (channel.messages_unacknowledged ?? 0),
+      (/** @type {number} */ sum, /** @type {ChannelRow} */ channel) => sum + (channel.messages_unacknowledged ?? 0),
       0,
     );
     const mayClose = page.user.can('administrator') || connection.user === page.user.name;
@@ -492,7 +492,7 @@ function connectionPage(page) {
   };
 }
 
-/** @param {any} one */
+/** @param {ConnectionRow} one */
 const details = (one) =>
   h(
     'div',

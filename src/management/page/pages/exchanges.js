@@ -35,7 +35,7 @@ const FIELDS = {
 /** Whether the broker declares this exchange itself. Such exchanges cannot be deleted. @param {string} name */
 const predeclared = (name) => name === '' || name.startsWith('amq.');
 
-/** @param {any} exchange */
+/** @param {ExchangeRow} exchange */
 const features = (exchange) => [
   exchange.durable && badge('D', '', 'durable'),
   exchange.auto_delete && badge('AD', '', 'auto-delete'),
@@ -47,7 +47,7 @@ const features = (exchange) => [
 
 /** @param {Page} page */
 function list(page) {
-  /** @param {any[]} rows */
+  /** @param {ExchangeRow[]} rows */
   const remove = async (rows) => {
     const deletable = rows.filter(({ name }) => !predeclared(name));
     const what = plural(deletable.length, 'exchange');
@@ -317,7 +317,7 @@ function routingTest(page, vhost, name) {
     const pattern = `^${of.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&')}$`;
     const { items } = await page.api.get(path`${list}/${vhost}`, { page: 1, page_size: 100, use_regex: true, name: pattern, columns });
     // The API matches patterns case-insensitively.
-    return items.find((/** @type {any} */ one) => one.name === of);
+    return items.find((/** @type {ExchangeRow} */ one) => one.name === of);
   };
 
   /** @param {string} of the exchange @param {string[]} keys */

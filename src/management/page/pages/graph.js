@@ -225,7 +225,7 @@ function graph(page) {
   };
 }
 
-/** @param {any[]} queues @param {any[]} exchanges @param {any[]} bindings @param {any[]} consumers @param {any[]} connections @returns {Graph} */
+/** @param {QueueRow[]} queues @param {ExchangeRow[]} exchanges @param {BindingRow[]} bindings @param {ConsumerRow[]} consumers @param {ConnectionRow[]} connections @returns {Graph} */
 function model(queues, exchanges, bindings, consumers, connections) {
   /** @type {Map<string, Edge>} */
   const edges = new Map();
@@ -305,7 +305,7 @@ function addVhostLabels(vertices) {
     if (same.length > 1) for (const one of same) one.note += ` · ${JSON.parse(one.id)[1]}`;
 }
 
-/** Sets the message rate of each edge. @param {Iterable<Edge>} edges @param {any[]} queues @param {any[]} exchanges */
+/** Sets the message rate of each edge. @param {Iterable<Edge>} edges @param {QueueRow[]} queues @param {ExchangeRow[]} exchanges */
 function setRates(edges, queues, exchanges) {
   /** The incoming and outgoing rate of each vertex. @type {Map<string, [number, number]>} */
   const flows = new Map();
@@ -324,8 +324,8 @@ const vertex = (id, kind, name, note, tone, href) => ({ id, kind, name, note, to
 
 /**
  * Groups consumers into clients: by application name, or by user and host if the connection has no name.
- * @param {any[]} consumers
- * @param {any[]} connections
+ * @param {ConsumerRow[]} consumers
+ * @param {ConnectionRow[]} connections
  * @param {(vhost: string, queue: string, client: string) => boolean} connect returns false if the queue is not drawn
  */
 function clientsOf(consumers, connections, connect) {

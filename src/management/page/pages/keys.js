@@ -20,7 +20,7 @@ function list(page) {
   const isAdmin = page.user.can('administrator');
   const mayCreate = isAdmin || page.user.isInternal;
 
-  /** @param {any[]} keys */
+  /** @param {AccessKeyRow[]} keys */
   async function remove(keys) {
     const names = keys.slice(0, 8).map((key) => h('p', h('code', key.id), ` of ${key.user}${key.note && `: ${key.note}`}`));
     const action = `Delete ${plural(keys.length, 'key')}`;
@@ -74,7 +74,7 @@ function list(page) {
               hint: 'The key has this user’s permissions.',
               suggest: async (/** @type {string} */ text) =>
                 (await page.api.get('users', { columns: 'name' }))
-                  .map((/** @type {any} */ one) => one.name)
+                  .map((/** @type {UserRow} */ one) => one.name)
                   .filter((/** @type {string} */ name) => name.includes(text))
                   .slice(0, 20),
             },
@@ -97,7 +97,7 @@ function list(page) {
   ];
 }
 
-/** Shows a new key with its secret. @param {any} created */
+/** Shows a new key with its secret. @param {CreatedAccessKey} created */
 const showSecret = (created) =>
   open('Access key created', (close) => [
     h('p', h('strong', 'The secret is shown only once.'), ' Store it securely. If you lose it, create a new key.'),

@@ -116,9 +116,9 @@ function behind({ leader, members }) {
   return first === null || lasts.length < members.length ? undefined : first - Math.min(...lasts);
 }
 
-/** @param {Page} page @param {any[]} queues @returns {Promise<Group[]>} */
+/** @param {Page} page @param {QueueRow[]} queues @returns {Promise<Group[]>} */
 async function grouped(page, queues) {
-  /** @type {Map<string, any[]>} */
+  /** @type {Map<string, QueueRow[]>} */
   const byPlacement = new Map();
   for (const queue of queues) {
     // Leveret also replicates durable classic queues, but reports their replicas only in the status of a single queue.
@@ -184,7 +184,7 @@ function nodePage(page) {
     ]);
     // RabbitMQ inspects every process for this request, so load it only once and when the user clicks “Update”.
     if (node.running && !memory) await page.secondary('memory details', async () => (memory = (await page.api.get(`${at}/memory`)).memory));
-    const findings = (doctor?.findings ?? []).filter((/** @type {any} */ finding) => finding.subject === name);
+    const findings = (doctor?.findings ?? []).filter((/** @type {Finding} */ finding) => finding.subject === name);
     const state = !node.running
       ? badge('unreachable', 'bad')
       : node.being_drained
@@ -197,7 +197,7 @@ function nodePage(page) {
         h(
           'ul',
           { class: 'attention findings' },
-          findings.map((/** @type {any} */ finding, /** @type {number} */ index) =>
+          findings.map((/** @type {Finding} */ finding, /** @type {number} */ index) =>
             h(
               'li',
               { key: index },
@@ -234,7 +234,7 @@ function nodePage(page) {
   };
 }
 
-/** Meters for the node's resource limits. @param {any} node */
+/** Meters for the node's resource limits. @param {NodeRow} node */
 const limits = (node) =>
   h(
     'ul',
@@ -274,7 +274,7 @@ const limits = (node) =>
     ]).map(([label, content]) => h('li', { key: label }, h('div', h('span', label), content))),
   );
 
-/** @param {Page} page @param {any} node */
+/** @param {Page} page @param {NodeRow} node */
 const details = (page, node) =>
   h(
     'div',
@@ -332,7 +332,7 @@ function memorySection(memory, reload) {
   );
 }
 
-/** @param {Page} page @param {any} node @param {() => Promise<void>} reset */
+/** @param {Page} page @param {NodeRow} node @param {() => Promise<void>} reset */
 const advanced = (page, node, reset) => {
   /** @param {any[] | undefined} items */
   const enabled = (items) => (items ?? []).filter(({ enabled: on }) => on).map(({ name, description }) => badge(name, '', description));

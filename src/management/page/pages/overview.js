@@ -101,7 +101,7 @@ function overview(page) {
     if (doctor && watched) await page.secondary('dead letters', () => dead.check(watched.fullest.filter(lacksConsumers)));
     const down = findOutage(members, sets);
     const findings = doctor ? doctor.findings : alarms(members ?? []);
-    const remaining = findings.filter((/** @type {any} */ finding) => !covers(down, finding));
+    const remaining = findings.filter((/** @type {Finding} */ finding) => !covers(down, finding));
     const unavailable = watched?.unavailable.filter(isUnavailable) ?? [];
     const outage = canMonitor ? outageEntry(down, doctor, unavailable) : queueOutageEntry(unavailable);
     const queues = outage && watched ? withoutUnavailable(watched) : watched;
@@ -212,11 +212,11 @@ const queuesBy = async (page, sort, filter) =>
     })
   ).items;
 
-/** Removes the queues that an outage's entry accounts for. @param {Record<string, any[]>} watched */
+/** Removes the queues that an outage's entry accounts for. @param {Record<string, QueueRow[]>} watched */
 const withoutUnavailable = (watched) =>
   Object.fromEntries(Object.entries(watched).map(([key, queues]) => [key, queues.filter((queue) => !isUnavailable(queue))]));
 
-/** Whether a queue has ready messages but no consumers. @param {any} queue */
+/** Whether a queue has ready messages but no consumers. @param {QueueRow} queue */
 const lacksConsumers = (queue) =>
   queue.messages_ready > 0 &&
   queue.consumers === 0 &&
@@ -224,25 +224,25 @@ const lacksConsumers = (queue) =>
   !queue.subscription &&
   !queue.name.startsWith('mqtt-subscription-');
 
-/** The reason that a queue that is not running needs attention. @param {any} queue */
+/** The reason that a queue that is not running needs attention. @param {QueueRow} queue */
 const stateReason = (queue) => (queue.state === 'paused' ? 'paused' : `unavailable (${queue.state})`);
 
 /** A smaller backlog comes and goes in normal traffic. */
 const GROWING_MESSAGES_MIN = 100;
 
-/** @param {any} queue */
+/** @param {QueueRow} queue */
 const isGrowing = (queue) => queue.type !== 'stream' && queue.messages_details?.rate >= 1 && queue.messages >= GROWING_MESSAGES_MIN;
 
-/** The reason that a growing queue needs attention. The consumers of a paused queue are not the cause. @param {any} queue */
+/** The reason that a growing queue needs attention. The consumers of a paused queue are not the cause. @param {QueueRow} queue */
 const growthReason = (queue) => (queue.consumers > 0 && queue.state !== 'paused' ? 'growing: consumers cannot keep up' : 'growing');
 
 /** Detects queues that hold dead letters by peeking at their first message, once per queue and visit. @param {Page} page */
 function deadLetters(page) {
   /** @type {Map<string, boolean>} */
   const known = new Map();
-  /** @param {any} queue */
+  /** @param {QueueRow} queue */
   const at = (queue) => path`leveret/queues/${queue.vhost}/${queue.name}/messages`;
-  /** @param {any} queue */
+  /** @param {QueueRow} queue */
   const peek = async (queue) => {
     // A peek needs the leader of the queue's broker set.
     if (!['running', 'idle', 'paused'].includes(queue.state) || !page.may('read', queue.vhost, queue.name)) return;
@@ -250,16 +250,16 @@ function deadLetters(page) {
     known.set(at(queue), Boolean(response?.items[0]?.properties?.headers?.['x-death']));
   };
   return {
-    /** @param {any[]} queues */
+    /** @param {QueueRow[]} queues */
     check: (queues) => Promise.all(queues.filter((queue) => !known.has(at(queue))).map(peek)),
-    /** @param {any} queue */
+    /** @param {QueueRow} queue */
     has: (queue) => known.get(at(queue)) ?? false,
   };
 }
 
-/** Derives findings from the node list, for brokers without `leveret/doctor`. @param {any[]} nodes */
+/** Derives findings from the node list, for brokers without `leveret/doctor`. @param {NodeRow[]} nodes */
 function alarms(nodes) {
-  /** @param {any} node @param {string} problem @param {string} action */
+  /** @param {NodeRow} node @param {string} problem @param {string} action */
   const finding = (node, problem, action) => ({ severity: 'critical', subject: node.name, problem, action });
   return nodes.flatMap((node) =>
     [
@@ -285,7 +285,7 @@ function alarms(nodes) {
   );
 }
 
-/** Renders the subject of a finding, as a link if it is a queue, a subscription or a node. @param {string} subject @param {any[]} nodes */
+/** Renders the subject of a finding, as a link if it is a queue, a subscription or a node. @param {string} subject @param {NodeRow[]} nodes */
 function subjectLink(subject, nodes) {
   const queue = /^queue '(.*)' in vhost '(.*)'$/s.exec(subject);
   if (queue) return link(to.queue(queue[2], queue[1]), queue[1]);
@@ -296,16 +296,16 @@ function subjectLink(subject, nodes) {
 }
 
 /**
- * @param {any[]} findings
+ * @param {Finding[]} findings
  * @param {Partial<Record<'fullest' | 'growing' | 'redelivering' | 'unavailable' | 'slow', any[]>>} watched top queues and slow consumers
- * @param {any[]} nodes
- * @param {(queue: any) => boolean} isDead
+ * @param {NodeRow[]} nodes
+ * @param {(queue: QueueRow) => boolean} isDead
  * @param {boolean} healthy whether every check has loaded and there is no outage
  */
 function attention(findings, { fullest = [], growing = [], redelivering = [], unavailable = [], slow = [] }, nodes, isDead, healthy) {
-  /** @type {Map<string, { queue: any, reasons: string[] }>} */
+  /** @type {Map<string, { queue: QueueRow, reasons: string[] }>} */
   const queues = new Map();
-  /** @param {any} queue @param {string} reasons */
+  /** @param {QueueRow} queue @param {string} reasons */
   const add = (queue, reasons) => {
     const key = `${queue.vhost}/${queue.name}`;
     const row = queues.get(key) ?? { queue, reasons: [] };

@@ -89,9 +89,9 @@ const escapeRegex = (text) => text.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&');
 
 /** @param {Page} page */
 function permissions(page) {
-  /** @type {any[]} */
+  /** @type {PermissionRow[]} */
   let rows = [];
-  /** @type {any[]} */
+  /** @type {TopicPermissionRow[]} */
   let topicRows = [];
   /** @type {Set<string>} */
   let users = new Set();
@@ -242,7 +242,7 @@ function permissions(page) {
       page.api.get('topic-permissions'),
       page.api.get('users', { columns: 'name' }),
     ]);
-    [rows, topicRows, users] = [all, topics, new Set(known.map((/** @type {any} */ one) => one.name))];
+    [rows, topicRows, users] = [all, topics, new Set(known.map((/** @type {UserRow} */ one) => one.name))];
     check ??= checker();
     showVerdict();
     return [

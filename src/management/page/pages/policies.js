@@ -179,7 +179,7 @@ const applyToEntry = (id) => APPLY.find(([known]) => known === id) ?? APPLY[0];
 
 /**
  * Whether a policy matches a queue or exchange. Returns null if the browser cannot evaluate the pattern.
- * @param {any} policy
+ * @param {PolicyRow} policy
  * @param {Resource} resource
  */
 function policyMatches(policy, resource) {
@@ -201,14 +201,14 @@ function inventory(page) {
       page.api.get(path`exchanges/${vhost}`, { disable_stats: true, columns: 'name' }),
     ]);
     return [
-      ...queues.map((/** @type {any} */ { name, type, arguments: declaredArguments }) => ({
+      ...queues.map((/** @type {QueueRow} */ { name, type, arguments: declaredArguments }) => ({
         kind: 'queue',
         name,
         bit: TYPES[type ?? declaredArguments?.['x-queue-type']] ?? CLASSIC,
       })),
       ...exchanges
-        .filter((/** @type {any} */ { name }) => name !== '')
-        .map((/** @type {any} */ { name }) => ({ kind: 'exchange', name, bit: EXCHANGE })),
+        .filter((/** @type {ExchangeRow} */ { name }) => name !== '')
+        .map((/** @type {ExchangeRow} */ { name }) => ({ kind: 'exchange', name, bit: EXCHANGE })),
     ];
   };
   return (/** @type {string} */ vhost) => {
@@ -236,9 +236,9 @@ const resourceLinks = (vhost, resources) => [
 
 /**
  * Shows the objects that a policy matches, and the policies that compete with it.
- * @param {any} policy with its vhost and name
+ * @param {PolicyRow} policy with its vhost and name
  * @param {Resource[]} all
- * @param {any[]} others the policies of the same scope
+ * @param {PolicyRow[]} others the policies of the same scope
  */
 function effects(policy, all, others) {
   if (!pattern(policy.pattern)) return h('p', { class: 'hint' }, 'No preview: the browser cannot evaluate this pattern.');
@@ -270,7 +270,7 @@ function effects(policy, all, others) {
  * @param {Page} page
  * @param {Scope} scope
  * @param {(vhost: string) => Promise<Resource[]>} loadResources
- * @param {any} [policy]
+ * @param {PolicyRow} [policy]
  */
 function edit(page, scope, loadResources, policy) {
   const operator = scope === 'operator-policies';
@@ -288,7 +288,7 @@ function edit(page, scope, loadResources, policy) {
       definition.filter((/** @type {any} */ row) => row.key).map((/** @type {any} */ row) => [row.key, row.value]),
     ),
   });
-  /** @param {any} next */
+  /** @param {PolicyRow} next */
   const updatePreview = async (next) => {
     const startedAs = previewKey;
     try {
@@ -372,7 +372,7 @@ function list(page) {
   const may = { policies: page.user.can('policymaker'), 'operator-policies': page.user.can('administrator') };
   const parts = /** @type {Scope[]} */ (['policies', 'operator-policies']).map((scope) => {
     const labels = LABELS[scope];
-    /** @param {any[]} chosen */
+    /** @param {PolicyRow[]} chosen */
     const remove = async (chosen) => {
       const text = [
         h('p', chosen.map((policy) => policy.name).join(', ')),
@@ -448,7 +448,7 @@ function policyPage(page, scope) {
   /** @type {HTMLElement | undefined} */
   let update;
 
-  /** @param {any} policy @param {any[]} others */
+  /** @param {PolicyRow} policy @param {PolicyRow[]} others */
   const remove = async (policy, others) => {
     const matched = (await loadResources(vhost)).filter((resource) => policyMatches(policy, resource));
     const next = matched.filter((resource) => others.some((other) => other.name !== name && policyMatches(other, resource)));
@@ -471,7 +471,7 @@ function policyPage(page, scope) {
   return async () => {
     // Read the list, because the endpoint for a single policy requires permission to change it.
     const [others, all] = await Promise.all([page.api.get(path`${scope}/${vhost}`), loadResources(vhost)]);
-    const policy = others.find((/** @type {any} */ entry) => entry.name === name);
+    const policy = others.find((/** @type {PolicyRow} */ entry) => entry.name === name);
     if (!policy) throw new ApiError(404, '', `The ${labels.one} ${name} does not exist.`);
     update ??= may ? edit(page, scope, loadResources, policy) : undefined;
     return [

@@ -76,18 +76,18 @@ const VIEWS = [
 const stateOf = (state) =>
   badge(state, ['running', 'idle'].includes(state) ? '' : ['flow', 'minority', 'paused'].includes(state) ? 'warn' : 'bad');
 
-/** Shows that a delivery limit holds messages back. @param {any} queue */
+/** Shows that a delivery limit holds messages back. @param {QueueRow} queue */
 const limitBadge = ({ limited_by: limit }) =>
   limit && h('span', { 'data-testid': 'limited', title: `Ready messages wait for ${limit}` }, badge('limited', ''));
 
-/** The arguments that have no abbreviation. @param {any} queue */
+/** The arguments that have no abbreviation. @param {QueueRow} queue */
 const otherArguments = (queue) =>
   Object.entries(queue.arguments ?? {})
     .filter(([key]) => key !== 'x-queue-type' && !ABBREVIATIONS[key])
     .map(([key, value]) => `${key}: ${value}`)
     .join(', ');
 
-/** @param {any} queue */
+/** @param {QueueRow} queue */
 const features = (queue) => [
   queue.subscription && badge('Sub', '', `the backlog of a subscription to topic ${queue.subscription.topic}`),
   queue.durable && badge('D', '', 'durable'),
@@ -99,7 +99,7 @@ const features = (queue) => [
   otherArguments(queue) && badge('Args', '', otherArguments(queue)),
 ];
 
-/** The question before an action on the selected queues. @param {string} verb @param {any[]} queues */
+/** The question before an action on the selected queues. @param {string} verb @param {QueueRow[]} queues */
 function bulkQuestion(verb, queues) {
   const action = `${verb} ${plural(queues.length, 'queue')}`;
   const first = queues.slice(0, 8).map((queue) => queue.name);
@@ -109,7 +109,7 @@ function bulkQuestion(verb, queues) {
 
 /** @param {Page} page */
 function list(page) {
-  /** @param {any[]} chosen */
+  /** @param {QueueRow[]} chosen */
   const purgeAll = async (chosen) => {
     const choice = await confirmPurge(chosen, bulkQuestion('Purge', chosen));
     if (!choice) return false;
@@ -119,7 +119,7 @@ function list(page) {
       (count) => `${count} purged.`,
     );
   };
-  /** @param {any[]} chosen */
+  /** @param {QueueRow[]} chosen */
   const deleteAll = async (chosen) => {
     const { names, ...question } = bulkQuestion('Delete', chosen);
     const text = [
@@ -320,7 +320,7 @@ function queuePage(page) {
   };
 }
 
-/** @param {Page} page @param {any} queue */
+/** @param {Page} page @param {QueueRow & { idle_since?: string }} queue only RabbitMQ reports `idle_since` */
 const details = (page, queue) =>
   h(
     'div',
@@ -465,9 +465,11 @@ function getMessagesPanel(page, at) {
       page.refresh();
     },
   });
-  /** @param {any} queue */
+  /** @param {QueueRow} queue */
   const nothing = (queue) => empty(queue.paused ? 'The queue is paused.' : 'The queue is empty.');
-  return { show: (/** @type {any} */ queue) => [getForm, fetched && (fetched.length === 0 ? nothing(queue) : fetched.map(messageCard))] };
+  return {
+    show: (/** @type {QueueRow} */ queue) => [getForm, fetched && (fetched.length === 0 ? nothing(queue) : fetched.map(messageCard))],
+  };
 }
 
 /** @param {Page} page @param {string} vhost @param {string} name */

@@ -189,7 +189,7 @@ function redrive(page) {
 
 /**
  * The queues that can receive the dead letters of a queue.
- * @param {import('../lib/page.js').Page} page @param {any} queue @returns {Promise<string[]>}
+ * @param {import('../lib/page.js').Page} page @param {QueueRow} queue @returns {Promise<string[]>}
  */
 async function deadLetterQueues(page, queue) {
   const target = deadLetterTarget(queue);
@@ -209,7 +209,7 @@ async function deadLetterQueues(page, queue) {
   return [...queues.keys()];
 }
 
-/** Shows where a source queue sends its dead letters. @param {any} queue @param {string[] | undefined} targets */
+/** Shows where a source queue sends its dead letters. @param {QueueRow} queue @param {string[] | undefined} targets */
 function destination(queue, targets) {
   const target = deadLetterTarget(queue);
   if (!target) return false;

@@ -40,25 +40,24 @@ const stateName = (state) => (state === 'no_quorum' ? 'unavailable' : state.repl
 /** @param {unknown} value */
 const percent = (value) => (typeof value === 'number' ? `${value}%` : '–');
 
-/** The lag of the slowest member, or undefined unless a leader reports the lag of all others. @param {any} set */
+/** The lag of the slowest member, or undefined unless a leader reports the lag of all others. @param {SetStatus} set */
 function lag(set) {
   // A former leader still reports the lag from its own term.
   if (!set.leader) return undefined;
-  /** @type {any[]} */
-  const followers = set.members.filter((/** @type {any} */ one) => one.state !== 'leader');
-  const lags = followers.map((one) => one.entries_behind);
+  const followers = set.members.filter((one) => one.state !== 'leader');
+  const lags = followers.map((one) => one.entries_behind ?? NaN);
   return lags.every(Number.isFinite) ? Math.max(0, ...lags) : undefined;
 }
 
-/** A member as a CSV export shows it. @param {any} member */
+/** A member as a CSV export shows it. @param {MemberStatus} member */
 const memberText = ({ node, state }) => `${node ?? '(removed node)'} (${state === 'away' ? 'unreachable' : state})`;
 
-/** @param {any} member */
+/** @param {MemberStatus} member */
 function member({ node, state, entries_behind: behind, last_contact_ms: unreachableMs }) {
   const bad = state === 'away';
-  const lagging = behind >= HIGH_LAG;
-  const unreachable = unreachableMs > 0 ? `unreachable for ${age(unreachableMs)}` : 'unreachable';
-  const words = [state === 'leader' ? '' : bad ? unreachable : state, behind > 0 && `${number(behind)} behind`].filter(Boolean);
+  const lagging = Number(behind) >= HIGH_LAG;
+  const unreachable = Number(unreachableMs) > 0 ? `unreachable for ${age(unreachableMs)}` : 'unreachable';
+  const words = [state === 'leader' ? '' : bad ? unreachable : state, Number(behind) > 0 && `${number(behind)} behind`].filter(Boolean);
   return h(
     'li',
     { key: node ?? '' },
@@ -181,14 +180,14 @@ function schedulingSections(page) {
       { id: 'sets', label: 'Broker sets', value: (queue) => queue.sets.join(', ') },
     ],
   });
-  return (/** @type {any} */ balance) => [
+  return (/** @type {BalanceReport} */ balance) => [
     section('scheduling', 'Scheduling', [
       facts([
-        ['Mode', MODES[balance.mode] ?? 'unknown'],
+        ['Mode', MODES[String(balance.mode)] ?? 'unknown'],
         ['Waiting because', balance.waiting, 'Until this changes, the controller moves no queue for its load.'],
       ]),
       // Without a mode, the controller has not answered, so an empty list proves nothing.
-      (balance.mode in MODES || balance.decisions.length > 0) && decisions.show([...balance.decisions].reverse()),
+      (String(balance.mode) in MODES || balance.decisions.length > 0) && decisions.show([...balance.decisions].reverse()),
     ]),
     balance.pinned.length > 0 && section('pinned', 'Pinned queues', pinned.show(balance.pinned), { count: balance.pinned.length }),
   ];

@@ -31,20 +31,20 @@ const TAGS = [
 /** @param {string} name */
 const address = (name) => `#/${path`users/${name}`}`;
 
-/** Older brokers return the tags as a comma-separated string. @param {any} user @returns {string[]} */
+/** Older brokers return the tags as a comma-separated string. @param {{ tags: string[] | string }} user @returns {string[]} */
 const tagsOf = ({ tags }) => (Array.isArray(tags) ? tags : tags.split(',')).filter(Boolean);
 
-/** @param {any} user */
+/** @param {UserRow} user */
 const tagBadges = (user) => tagsOf(user).map((tag) => badge(tag, '', TAGS.find(([known]) => known === tag)?.[1]));
 
-/** @param {any} user */
+/** @param {UserRow} user */
 const hasPassword = (user) => (user.password_hash ? 'yes' : 'no');
 
 /** @param {Page} page */
 function list(page) {
   /** @type {Map<string, string[]>} */
   let vhostsByUser = new Map();
-  /** @param {any} user */
+  /** @param {UserRow} user */
   const vhosts = (user) => vhostsByUser.get(user.name) ?? [];
   const users = table(page, {
     id: 'users',
@@ -69,7 +69,7 @@ function list(page) {
     actions: [{ label: 'Delete', danger: true, run: remove }],
   });
 
-  /** @param {any[]} chosen */
+  /** @param {UserRow[]} chosen */
   async function remove(chosen) {
     const names = chosen.map((user) => user.name);
     const text = [
@@ -223,7 +223,7 @@ function userPage(page) {
 
   const remove = async () => {
     const open = await page.api.get('connections', { columns: 'user' });
-    const count = open.filter((/** @type {any} */ entry) => entry.user === name).length;
+    const count = open.filter((/** @type {ConnectionRow} */ entry) => entry.user === name).length;
     const text = [
       h('p', count > 0 ? [h('strong', plural(count, 'connection')), ' of this user will be closed.'] : 'This user has no connections.'),
       h('p', 'The queues and exchanges that this user declared are kept.'),
@@ -285,7 +285,7 @@ function userPage(page) {
 /** @param {Page} page @param {string} name */
 const isOwnAccount = (page, name) => page.user.isInternal && name === page.user.name;
 
-/** @param {Page} page @param {any} user */
+/** @param {Page} page @param {UserRow} user */
 const updateForm = (page, user) =>
   form({
     id: 'update-user',

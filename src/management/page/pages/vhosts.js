@@ -30,23 +30,23 @@ const TYPES = [
 /** @param {string} name */
 const address = (name) => `#/${path`vhosts/${name}`}`;
 
-/** The reachable nodes on which the virtual host is not running. @param {any} vhost */
+/** The reachable nodes on which the virtual host is not running. @param {VhostRow} vhost */
 const stoppedNodes = (vhost) =>
   Object.entries(vhost.cluster_state ?? {})
     .filter(([, state]) => state !== 'running' && state !== 'nodedown')
     .map(([node]) => node);
 
-/** @param {any} vhost */
+/** @param {VhostRow} vhost */
 const stateOf = (vhost) =>
   stoppedNodes(vhost).length === 0 ? badge('running') : badge('stopped', 'bad', `Not running on ${stoppedNodes(vhost).join(', ')}`);
 
-/** Older brokers have no default queue type. @param {any} vhost */
+/** Older brokers have no default queue type. @param {VhostRow} vhost */
 const typeOf = (vhost) => (vhost.default_queue_type === 'undefined' ? '' : (vhost.default_queue_type ?? ''));
 
-/** @param {any} vhost @returns {string[]} */
+/** @param {VhostRow} vhost @returns {string[]} */
 const tagsOf = (vhost) => vhost.tags ?? [];
 
-/** The settings fields for a new or existing virtual host. @param {any} [vhost] @returns {Field[]} */
+/** The settings fields for a new or existing virtual host. @param {VhostRow} [vhost] @returns {Field[]} */
 const settings = (vhost) => [
   { name: 'description', label: 'Description', value: vhost?.description },
   { name: 'tags', label: 'Tags', value: vhost && tagsOf(vhost).join(', '), hint: 'Free-form tags, separated by commas.' },
@@ -73,7 +73,7 @@ function list(page) {
   let outage = null;
   /** @type {Map<string, string[]>} */
   let users = new Map();
-  /** @param {any} vhost */
+  /** @param {VhostRow} vhost */
   const usersOf = (vhost) => users.get(vhost.name) ?? [];
   const vhosts = table(page, {
     id: 'vhosts',
@@ -254,7 +254,7 @@ function vhostPage(page) {
   };
 }
 
-/** @param {Page} page @param {any} vhost */
+/** @param {Page} page @param {VhostRow} vhost */
 const updateForm = (page, vhost) =>
   form({
     id: 'update-vhost',
