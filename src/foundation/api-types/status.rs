@@ -15,7 +15,7 @@ macro_rules! sections {
 sections! {
     /// A node's own report has only `replicas` and `snapshots`.
     ClusterStatus {
-        nodes: Vec<MemberStatus>, zones: Vec<ZoneStatus>, zoning: Option<ZoningStatus>, homes: Vec<HomeStatus>, sets: Vec<SetStatus>,
+        nodes: Vec<MemberStatus>, zones: Vec<ZoneStatus>, zoning: Option<ZoningStatus>, homes: Vec<HomeStatus>, sets: Vec<PlacementStatus>,
         replicas: Vec<ReplicaStatus>, snapshots: Vec<SnapshotStatus>, queues: Vec<PartsStatus>, moves: Vec<MoveStatus>,
         pins: Vec<PartsStatus>, balance: Option<BalanceStatus>, loads: Vec<LoadStatus>, resources: Vec<ResourceStatus>,
         decisions: Vec<DecisionStatus>
@@ -25,7 +25,7 @@ sections! {
     ZoneStatus { node: u64, zone: Option<String>, role: String }
     ZoningStatus { quorum: String, main_zone: Option<String> }
     HomeStatus { set: u32, zone: String }
-    SetStatus { id: u32, members: Vec<u64>, leader_should_be: u64, queues: u64 }
+    PlacementStatus { id: u32, members: Vec<u64>, leader_should_be: u64, queues: u64 }
     /// `group` has the voters, followed by the learners. It is `settled` if no membership change is under way.
     ReplicaStatus {
         set: u32, node: u64, role: String, term: u64, last_entry: u64, committed: u64, applied: u64, group: Vec<u64>, voters: Vec<u64>,

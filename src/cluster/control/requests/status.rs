@@ -93,7 +93,7 @@ fn parts_of(queue: &QueueRecord) -> PartsStatus {
 
 fn add_placement(status: &mut ClusterStatus, topology: &Topology) {
     for set in topology.members().sets() {
-        status.sets.push(SetStatus {
+        status.sets.push(PlacementStatus {
             id: set.id.0,
             members: set.members.iter().map(|node| node.0).collect(),
             leader_should_be: set.leader.0,
