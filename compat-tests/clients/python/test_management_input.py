@@ -10,7 +10,7 @@ from conftest import OURS, URL, put, take
 from management import URL as API, call, done, get, quote
 
 pytestmark = pytest.mark.skipif(not (API and OURS), reason="no management API to ask")
-SOURCE = pathlib.Path(__file__).parents[3] / "src/management/api/routes.rs"
+SOURCE = pathlib.Path(__file__).parents[3] / "src/management/api/web/routes.rs"
 ROW = re.compile(r'^    "([^"]+)"(?: "[^"]+")?:(.+?);', re.MULTILINE | re.DOTALL)
 WAY = re.compile(r'([A-Z]+) (\w+) (?:"[^"]*" )?\w+::')
 

@@ -5,13 +5,16 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 
-use super::auth::ApiUser;
-use super::error::ApiError;
-use super::history::SampleRanges;
-use super::node_query::NodeQuery;
-use super::queue_stats::{self, QueueLocation};
-use super::request::ApiRequest;
-use super::{Api, Context, peek, peers, policies};
+use crate::api::message::history::SampleRanges;
+use crate::api::message::peek;
+use crate::api::node::node_query::NodeQuery;
+use crate::api::node::peers;
+use crate::api::queue::queue_stats::{self, QueueLocation};
+use crate::api::topology::policies;
+use crate::api::web::auth::ApiUser;
+use crate::api::web::error::ApiError;
+use crate::api::web::request::ApiRequest;
+use crate::api::{Api, Context};
 use leveret_api_types::shovels::EndedShovel;
 use leveret_base::Timestamp;
 use leveret_http::{ClusterServices, ShovelRefused, ShovelResult, TimeLimits};
@@ -64,7 +67,7 @@ impl ClusterServices for ApiServices {
     }
 
     fn unavailable_reason(&self) -> Option<String> {
-        super::health::unavailable_reason(&context(&self.0, ApiUser::operator()))
+        crate::api::node::health::unavailable_reason(&context(&self.0, ApiUser::operator()))
     }
 
     fn stop_shovel<'a>(&'a self, vhost: &'a str, name: &'a str) -> BoxFuture<'a, ()> {

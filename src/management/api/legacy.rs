@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::node_query::NodeQuery;
+use crate::api::node::node_query::NodeQuery;
 
 pub fn replace_former_names(request: &mut NodeQuery) {
     if let NodeQuery::Messages { asked, .. } = request

@@ -1,90 +1,25 @@
 //! The RabbitMQ-compatible management HTTP API: `/api/…` on port 15672.
 //!
-//! rabbitmqadmin, Terraform, dashboards and health probes work unchanged. [`routes`] is a single table of paths, methods, required
+//! rabbitmqadmin, Terraform, dashboards and health probes work unchanged. [`routes`](web::routes) is a single table of paths, methods, required
 //! permissions and handlers, and each resource has its own file of handlers. Paths are split before they are decoded, so `%2F` stays within
 //! its segment.
 //!
 //! A malformed request gets a 4xx response, and bodies are limited to [`ApiOptions::body_bytes_max`]. Changes go through the topology, as
-//! they do for AMQP clients. [`peers`] requests data from other nodes. TLS is handled by the listener.
+//! they do for AMQP clients. [`peers`](node::peers) requests data from other nodes. TLS is handled by the listener.
 
-mod audit;
-mod auth;
-mod balance;
-mod bindings;
-mod body_limit;
-mod certificates;
-mod channels;
-mod configuration;
-mod connections;
-mod context;
-mod coverage;
-mod defaults;
-pub mod definition_files;
-mod definitions;
-mod disk_usage;
+mod access;
+mod client;
 mod doctor;
-mod encoding;
-mod error;
-mod events;
-mod exchanges;
-mod federation;
-mod frontend;
-mod head_timestamps;
-mod health;
-mod history;
-mod import;
 mod internal;
-mod json;
-mod keys;
-mod lease;
 mod legacy;
-mod limits;
-mod link_uris;
-mod list;
-mod log;
-mod logins;
-mod message_actions;
-mod message_keys;
-mod messages;
-mod migration;
-mod mqtt;
-mod no_effect;
-mod node_query;
-mod nodes;
-mod operator;
+mod link;
+mod message;
+mod node;
 mod options;
-mod overview;
-mod page;
-mod passwords;
-mod peek;
-mod peers;
-mod permissions;
-mod policies;
-mod queue_journal;
-mod queue_pause;
-mod queue_settings;
-mod queue_stats;
-mod queues;
-mod quorum;
-mod rates;
-mod receipts;
-mod request;
-mod response;
-mod routes;
-mod row_filter;
-mod sample_state;
-mod samples;
-mod session;
-mod sets;
-mod shovels;
-mod streams;
-mod tier;
-mod time_parser;
-mod timeline;
-mod topics;
-mod trace;
-mod users;
-mod vhosts;
+mod queue;
+mod statistics;
+mod topology;
+mod web;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -101,35 +36,43 @@ use axum::http::{
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 
-use self::auth::ApiUser;
-pub use self::defaults::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefaults};
-use self::doctor::Doctor;
-pub(super) use self::doctor::certificates as certificates_served;
-use self::encoding::Encoding;
-pub use self::error::ApiError;
-use self::events::ClusterEvents;
-use self::frontend::CorsRequest;
-pub use self::frontend::FrontendOptions;
-use self::history::SampleRanges;
-pub use self::import::import_at_startup as import;
-pub use self::internal::cluster_services;
-pub use self::keys::{
+pub use self::access::keys::{
     ConfiguredAccessKey, KeyFormat, check_key_id, check_key_secret, store_configured_key,
 };
-pub use self::no_effect::HEADER as WARNING_HEADER;
-pub(super) use self::operator::{
+use self::access::logins;
+pub use self::access::passwords::{PasswordPolicy, PasswordRule};
+pub(crate) use self::client::streams::highest_lags;
+use self::doctor::Doctor;
+pub(super) use self::doctor::certificates as certificates_served;
+pub use self::internal::cluster_services;
+use self::link::migration;
+use self::message::history::SampleRanges;
+use self::node::events::ClusterEvents;
+pub(super) use self::node::operator::{
     list_certificates, message_sizes, run_maintenance, send_cluster_request,
 };
+use self::node::{events, health, peers};
 pub use self::options::ApiOptions;
-pub use self::passwords::{PasswordPolicy, PasswordRule};
-use self::request::ApiRequest;
-pub use self::request::{decode, pairs};
-use self::response::{
+use self::queue::{disk_usage, head_timestamps};
+use self::statistics::samples;
+use self::statistics::samples::Samples;
+pub use self::topology::defaults::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefaults};
+pub use self::topology::definition_files;
+pub use self::topology::import::import_at_startup as import;
+use self::topology::no_effect;
+pub use self::topology::no_effect::HEADER as WARNING_HEADER;
+use self::web::auth::ApiUser;
+use self::web::encoding::Encoding;
+pub use self::web::error::ApiError;
+use self::web::frontend::CorsRequest;
+pub use self::web::frontend::FrontendOptions;
+use self::web::request::ApiRequest;
+pub use self::web::request::{decode, pairs};
+use self::web::response::{
     ApiResponse, BodyStream, HandlerResult, Rows, build_response, error_response, success_response,
 };
-use self::routes::RequiredAccess;
-use self::samples::Samples;
-pub(crate) use self::streams::highest_lags;
+use self::web::routes::RequiredAccess;
+use self::web::{audit, auth, body_limit, lease, request, routes};
 use super::NodeDescription;
 use super::host::ProcessHandle;
 use leveret_auth::Authentication;

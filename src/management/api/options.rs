@@ -2,7 +2,7 @@
 
 use leveret_http::time_limits::TimeLimits;
 
-use super::{FrontendOptions, PasswordPolicy, VhostDefaults};
+use crate::api::{FrontendOptions, PasswordPolicy, VhostDefaults};
 
 /// Configuration of the management API.
 #[derive(Clone, Debug, PartialEq)]

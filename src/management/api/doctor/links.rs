@@ -1,8 +1,9 @@
 //! Findings about relayed links between nodes, federation links, authentication backends, the migration, and settings that have no effect.
 
-use super::super::{Api, no_effect};
 use super::FINDINGS_PER_KIND_MAX;
 use super::findings::{Finding, FindingKind, Severity};
+use crate::api::Api;
+use crate::api::topology::no_effect;
 use leveret_federation::LinkState;
 
 /// Returns a finding for each node that this one reaches only through another.

@@ -39,8 +39,8 @@ use self::findings::{
 pub use self::findings::{FindingKind, Severity, StopObstacle};
 use self::survey::Survey;
 pub use self::trends::Trends;
-use super::error::ApiError;
-use super::{Api, ApiResponse, Context, HandlerResult};
+use crate::api::web::error::ApiError;
+use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use leveret_api_types::doctor::{DoctorReport, OutageSummary};
 use leveret_base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
 use leveret_control::peer::control::{PeerRequest, PeerResponse};

@@ -6,8 +6,8 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::findings::{self, Finding, FullDisk, QueueList, UnavailableSet, UnusedOption};
-use crate::api::balance::failover_name;
-use crate::api::queue_stats::is_held;
+use crate::api::node::balance::failover_name;
+use crate::api::queue::queue_stats::is_held;
 use leveret_base::limits::PARTS_MAX;
 use leveret_base::{NodeId, QueueId, SetId};
 use leveret_control::{Cluster, ClusterReports, SetState};

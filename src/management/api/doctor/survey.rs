@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::findings::{ClusterFacts, ClusterMember, MemberFacts, SetFacts};
 use super::{Api, local_report};
-use crate::api::node_query::NodeQuery;
+use crate::api::node::node_query::NodeQuery;
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_topology::{Layout, NodeRecord};
 

@@ -1,0 +1,369 @@
+//! The objects of AMQP 1.0 and of the stream protocol: sessions, stream connections, publishers, consumers, tracking and super streams.
+
+use std::collections::{BTreeMap, HashMap};
+
+use serde_json::{Map, Value, json};
+
+use super::{channels, connections};
+use crate::api::message::history::SampleRanges;
+use crate::api::node::node_query::NodeQuery;
+use crate::api::node::peers::{self, ClientFilter, ClientKind};
+use crate::api::web::error::ApiError;
+use crate::api::web::json as values;
+use crate::api::{Api, ApiResponse, Context, HandlerResult};
+use leveret_client::ChannelRequest;
+use leveret_core::{StreamQuery, TrackingAction, TrackingResult};
+use leveret_stream::{SUPER_STREAM_PARTITIONS_MAX, SuperStream};
+use leveret_topology::{Destination, QueueKind, QueueRecord};
+
+const STREAM_PROTOCOL: &str = "stream";
+
+/// Returns the rows of this node's connections of one protocol, each with its protocol's own objects under `details`.
+pub async fn local_details(api: &Api, filter: &ClientFilter, protocol: &str) -> Value {
+    let mut clients = connections::clients(api, filter);
+    clients.retain(|client| {
+        client.protocol.ends_with(protocol)
+            && filter
+                .name
+                .as_ref()
+                .is_none_or(|name| *name == client.name())
+    });
+    let (mut rows, mut ends) = (Vec::new(), HashMap::new());
+    for (client, described) in channels::describe_connections(clients).await {
+        let mut details = values::from_table(&described.protocol);
+        for consumer in details
+            .get_mut("consumers")
+            .and_then(Value::as_array_mut)
+            .into_iter()
+            .flatten()
+        {
+            let key = (
+                client.vhost.to_string(),
+                consumer["stream"].as_str().unwrap_or_default().to_owned(),
+            );
+            if !ends.contains_key(&key) {
+                ends.insert(key.clone(), end_of_stream(api, &key.0, &key.1).await);
+            }
+            // A consumer without credit does not see the stream grow.
+            let position = consumer
+                .as_object_mut()
+                .and_then(|fields| fields.remove("position")?.as_u64());
+            if let Some((end, position)) = ends[&key].zip(position) {
+                consumer["offset_lag"] = end.saturating_sub(position).into();
+            }
+        }
+        rows.push(json!({"connection": connections::row(api, &client, SampleRanges::default()), "details": details}));
+    }
+    rows.into()
+}
+
+/// Returns the highest lag among this node's stream protocol consumers, by vhost and stream.
+pub async fn highest_lags(api: &Api) -> BTreeMap<(String, String), u64> {
+    let (rows, mut lags) = (
+        local_details(api, &ClientFilter::default(), STREAM_PROTOCOL).await,
+        BTreeMap::new(),
+    );
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    for row in rows.as_array().into_iter().flatten() {
+        for consumer in row["details"]["consumers"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|consumer| consumer["active"] == true)
+        {
+            let highest = lags
+                .entry((text(&row["connection"]["vhost"]), text(&consumer["stream"])))
+                .or_insert(0);
+            *highest = consumer["offset_lag"].as_u64().unwrap_or(0).max(*highest);
+        }
+    }
+    lags
+}
+
+async fn end_of_stream(api: &Api, vhost: &str, name: &str) -> Option<u64> {
+    let (set, id) = api.node.topology().read(|topology| {
+        topology
+            .queue(vhost, name)
+            .map(|stream| (stream.set(), stream.id))
+    })?;
+    Some(api.node.view_stream(set, &StreamQuery::new(id)).await?.end)
+}
+
+/// Returns [`local_details`] from all nodes, as far as the user may see them.
+async fn details(context: &Context, protocol: &str, name: Option<&str>) -> Vec<Value> {
+    let filter = ClientFilter {
+        name: name.map(str::to_owned),
+        ..peers::visibility_filter(context, context.vhost_filter())
+    };
+    let responses = peers::query_all(
+        context,
+        &NodeQuery::ProtocolDetails {
+            protocol: protocol.to_owned(),
+            filter: filter.clone(),
+        },
+    )
+    .await;
+    responses
+        .into_iter()
+        .flat_map(|(.., rows)| rows.as_array().cloned().unwrap_or_default())
+        .collect()
+}
+
+/// `GET connections/NAME/sessions`
+pub async fn sessions_of(context: &Context, name: &str) -> HandlerResult {
+    peers::find_client(context, ClientKind::Connections, name).await?;
+    let found = details(context, "AMQP 1-0", Some(name))
+        .await
+        .pop()
+        .unwrap_or_default();
+    context.list_response(
+        found["details"]["sessions"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default(),
+    )
+}
+
+/// `GET stream/connections[/VHOST]`
+pub async fn connections(context: &Context) -> HandlerResult {
+    context.list_response(
+        details(context, STREAM_PROTOCOL, None)
+            .await
+            .iter_mut()
+            .map(|found| found["connection"].take())
+            .collect(),
+    )
+}
+
+async fn find_connection(context: &Context, name: &str) -> Result<Value, ApiError> {
+    details(context, STREAM_PROTOCOL, Some(name))
+        .await
+        .pop()
+        .ok_or_else(ApiError::not_found)
+}
+
+/// `GET stream/connections/VHOST/NAME`
+pub async fn connection(context: &Context, _vhost: &str, name: &str) -> HandlerResult {
+    context.object_response(find_connection(context, name).await?["connection"].take())
+}
+
+/// Returns a connection's `publishers` or `consumers`, each with its queue and its connection.
+fn members(found: &Value, kind: &str) -> Vec<Value> {
+    let connection = &found["connection"];
+    let summary: Map<_, _> = ["name", "user", "node", "peer_host", "peer_port"]
+        .map(|key| (key.to_owned(), connection[key].clone()))
+        .into_iter()
+        .collect();
+    let mut rows = found["details"][kind]
+        .as_array()
+        .cloned()
+        .unwrap_or_default();
+    for row in &mut rows {
+        row["queue"] = json!({"name": row["stream"], "vhost": connection["vhost"]});
+        (row["connection_details"], row["node"]) =
+            (summary.clone().into(), connection["node"].clone());
+    }
+    rows
+}
+
+/// `GET stream/connections/VHOST/NAME/publishers` and `…/consumers`
+pub async fn members_of_connection(
+    context: &Context,
+    _vhost: &str,
+    name: &str,
+    kind: &str,
+) -> HandlerResult {
+    match kind {
+        "publishers" | "consumers" => {
+            context.list_response(members(&find_connection(context, name).await?, kind))
+        }
+        _ => Err(ApiError::not_found()),
+    }
+}
+
+async fn list_members(context: &Context, kind: &str, stream: Option<&str>) -> HandlerResult {
+    let all = details(context, STREAM_PROTOCOL, None).await;
+    let rows = all.iter().flat_map(|found| members(found, kind));
+    context.list_response(
+        rows.filter(|row| stream.is_none_or(|stream| row["stream"] == stream))
+            .collect(),
+    )
+}
+
+/// `GET stream/publishers[/VHOST]`
+pub async fn publishers(context: &Context) -> HandlerResult {
+    list_members(context, "publishers", None).await
+}
+
+/// `GET stream/publishers/VHOST/STREAM`
+pub async fn publishers_of(context: &Context, _vhost: &str, stream: &str) -> HandlerResult {
+    list_members(context, "publishers", Some(stream)).await
+}
+
+/// `GET stream/consumers[/VHOST]`
+pub async fn consumers(context: &Context) -> HandlerResult {
+    list_members(context, "consumers", None).await
+}
+
+fn find_stream(context: &Context, vhost: &str, name: &str) -> Result<QueueRecord, ApiError> {
+    let found = context
+        .node()
+        .topology()
+        .read(|topology| topology.queue(vhost, name).cloned());
+    found
+        .filter(|record| record.kind == QueueKind::Stream)
+        .ok_or_else(ApiError::not_found)
+}
+
+/// `GET stream/VHOST/STREAM/tracking`
+pub async fn tracking(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    let stream = find_stream(context, vhost, name)?;
+    let view = context
+        .node()
+        .view_stream(
+            stream.set(),
+            &StreamQuery {
+                lists_tracking: true,
+                ..StreamQuery::new(stream.id)
+            },
+        )
+        .await;
+    let view =
+        view.ok_or_else(|| ApiError::unavailable("no replica of the stream is reachable"))?;
+    let by_name = |pairs: Vec<(String, u64)>| {
+        pairs
+            .into_iter()
+            .map(|(name, number)| (name, json!(number)))
+            .collect::<Map<_, _>>()
+    };
+    Ok(ApiResponse::Json(
+        json!({"offsets": by_name(view.offsets), "writers": by_name(view.publishers)}),
+    ))
+}
+
+/// `DELETE stream/VHOST/STREAM/tracking/REFERENCE`
+pub async fn reset_offset(
+    context: &Context,
+    vhost: &str,
+    name: &str,
+    reference: &str,
+) -> HandlerResult {
+    match context
+        .node()
+        .track_stream(
+            &find_stream(context, vhost, name)?,
+            reference,
+            TrackingAction::DeleteOffset,
+        )
+        .await?
+    {
+        TrackingResult::Done => Ok(ApiResponse::NoContent),
+        _ => Err(ApiError::missing(
+            "no offset is stored under this reference",
+        )),
+    }
+}
+
+/// Runs the requests that create or delete a super stream, with the user's permissions.
+async fn run(context: &Context, vhost: &str, requests: Vec<ChannelRequest>) -> HandlerResult {
+    let direct = context.direct(vhost);
+    for request in requests {
+        match request {
+            ChannelRequest::DeclareExchange(one) => {
+                direct
+                    .declare_exchange(one.exchange, one.kind, [true, false, false], one.arguments)
+                    .await?
+            }
+            ChannelRequest::DeclareQueue(one) => {
+                direct
+                    .declare_queue(one.queue, true, false, one.arguments)
+                    .await?
+            }
+            ChannelRequest::BindQueue(one) => {
+                direct
+                    .bind(
+                        one.source,
+                        Destination::Queue(one.destination),
+                        one.routing_key,
+                        one.arguments,
+                        true,
+                    )
+                    .await?
+            }
+            ChannelRequest::DeleteExchange { exchange, .. } => {
+                direct.delete_exchange(exchange, false).await?
+            }
+            ChannelRequest::DeleteQueue { queue, .. } => {
+                direct.delete_queue(&queue, false, false).await?
+            }
+            _ => {}
+        }
+    }
+    Ok(ApiResponse::NoContent)
+}
+
+/// `PUT stream/super-streams/VHOST/NAME`, with `partitions` or `binding-keys`, and the `arguments` of each partition.
+pub async fn put_super_stream(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    let body = context.request.object()?;
+    let keys: Vec<String> = match (body.integer("partitions")?, body.text("binding-keys")?) {
+        (Some(_), Some(_)) => {
+            return Err(ApiError::bad_request(
+                "Specify partitions or binding-keys, not both",
+            ));
+        }
+        (None, Some(keys)) => keys.split(',').map(|key| key.trim().to_owned()).collect(),
+        (count, None) => (0..count.unwrap_or(3))
+            .take(SUPER_STREAM_PARTITIONS_MAX + 1)
+            .map(|index| index.to_string())
+            .collect(),
+    };
+    let wanted = SuperStream {
+        name: name.to_owned(),
+        partitions: keys
+            .into_iter()
+            .map(|key| (format!("{name}-{key}"), key))
+            .collect(),
+    };
+    if !wanted.is_valid() {
+        return Err(ApiError::bad_request(
+            "a super stream needs a valid name, and 1 to 1,000 partitions with distinct keys",
+        ));
+    }
+    if context
+        .node()
+        .topology()
+        .read(|topology| wanted.exists_partly(topology, vhost))
+    {
+        return Err(ApiError::bad_request(format!(
+            "the super stream '{name}', or one of its partitions, already exists"
+        )));
+    }
+    let mut arguments = body.table("arguments")?;
+    arguments.insert(
+        "x-queue-type".into(),
+        leveret_amqp::value::long_string("stream"),
+    );
+    let created = run(context, vhost, wanted.creation(&arguments)).await;
+    if created.is_err() {
+        // The first error is the one to report.
+        drop(run(context, vhost, wanted.deletion()).await);
+    }
+    created
+}
+
+/// `DELETE stream/super-streams/VHOST/NAME`
+pub async fn delete_super_stream(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    let found = context
+        .node()
+        .topology()
+        .read(|topology| SuperStream::find(topology, vhost, name))
+        .ok_or_else(ApiError::not_found)?;
+    for (partition, _) in &found.partitions {
+        find_stream(context, vhost, partition).map_err(|_| {
+            ApiError::bad_request(format!(
+                "'{partition}' is bound to '{name}', and is not a stream"
+            ))
+        })?;
+    }
+    run(context, vhost, found.deletion()).await
+}

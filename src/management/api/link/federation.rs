@@ -1,0 +1,103 @@
+//! Federation links: their status in the whole cluster, and restarts.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use crate::api::node::node_query::NodeQuery;
+use crate::api::node::peers;
+use crate::api::web::error::ApiError;
+use crate::api::{Api, ApiResponse, Context, HandlerResult};
+use leveret_base::date_and_time;
+use leveret_federation::{LinkKind, LinkState, LinkView, defined_links};
+
+/// Lists the links, or with `/state/down` those that are neither starting nor running.
+pub async fn list_all(context: &Context) -> HandlerResult {
+    let responses = peers::query_all(context, &NodeQuery::FederationLinks).await;
+    let rows = responses
+        .iter()
+        .flat_map(|(.., rows)| rows.as_array().into_iter().flatten());
+    // For a moment during a handover, two nodes may list a link or none.
+    let mut listed = BTreeSet::new();
+    let mut rows: Vec<Value> = rows
+        .filter(|row| listed.insert(row["id"].to_string()))
+        .cloned()
+        .collect();
+    let defined = context.node().topology().read(defined_links);
+    let starting = defined
+        .values()
+        .map(|link| row(&context.api, &LinkView::starting(link)));
+    rows.extend(starting.filter(|row| !listed.contains(&row["id"].to_string())));
+    let (wanted, only_down) = (
+        context.vhost_filter(),
+        context.path().ends_with(&["state", "down"]),
+    );
+    rows.retain(|row| {
+        let vhost = row["vhost"].as_str().unwrap_or_default();
+        wanted.as_ref().is_none_or(|wanted| wanted == vhost)
+            && context.can_see_objects_in(vhost)
+            && (!only_down || row["status"] == "error")
+    });
+    context.list_response(rows)
+}
+
+/// Restarts a link on whichever node runs it now.
+pub async fn restart(context: &Context, vhost: &str, id: &str) -> HandlerResult {
+    let responses = peers::query_all(
+        context,
+        &NodeQuery::RestartFederationLink {
+            vhost: vhost.to_owned(),
+            id: id.to_owned(),
+        },
+    )
+    .await;
+    responses
+        .iter()
+        .any(|(.., restarted)| restarted == true)
+        .then_some(ApiResponse::NoContent)
+        .ok_or_else(ApiError::not_found)
+}
+
+/// Returns the status of the links on this node.
+pub fn local_rows(api: &Api) -> Value {
+    api.federation
+        .all()
+        .iter()
+        .map(|view| row(api, view))
+        .collect()
+}
+
+fn row(api: &Api, view: &LinkView) -> Value {
+    let (key, progress) = (&view.definition.key, &view.progress);
+    let mut row = json!({
+        "node": api.names.node,
+        "type": key.kind.name(),
+        "vhost": key.vhost,
+        "upstream": key.upstream,
+        "id": key.id(),
+        "uri": view.uri(),
+        "timestamp": date_and_time(progress.since.0 / 1000),
+        "status": progress.state.name(),
+        "lag": progress.lag,
+        "forwarded": progress.forwarded,
+    });
+    row[key.kind.name()] = json!(key.name);
+    row[format!("upstream_{}", key.kind.name())] = json!(key.upstream_name);
+    if key.kind == LinkKind::Queue {
+        row["consumer_tag"] = json!(view.definition.upstream.consumer_tag);
+    }
+    match &progress.state {
+        LinkState::Error(error) => row["error"] = json!(error),
+        LinkState::Running => {
+            let name = view.definition.connection_name();
+            row["local_connection"] = json!(name);
+            let channel = format!("{name} (1)");
+            row["local_channel"] = json!({"name": channel, "number": 1, "node": api.names.node, "vhost": key.vhost, "state": "running"});
+        }
+        LinkState::Starting => {}
+    }
+    if let Some(warning) = view.warning() {
+        row["warning"] = json!(warning);
+    }
+    row
+}

@@ -1,0 +1,278 @@
+//! Shovels: cluster-wide status, deletion and restart, and the shovels that copy a queue's retained messages.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Map, Value, json};
+
+use crate::api::node::node_query::NodeQuery;
+use crate::api::node::peers;
+use crate::api::topology::policies;
+use crate::api::web::error::ApiError;
+use crate::api::web::request::{JsonBody, quote};
+use crate::api::{Api, ApiResponse, Context, HandlerResult};
+use leveret_api_types::shovels::{EndedShovel, RunningShovel, ShovelRow, ShovelRowState};
+use leveret_base::{Clock, Timestamp, WallClock, date_and_time};
+use leveret_shovel::{COMPONENT, FinishedShovel, ShovelState, ShovelView};
+use leveret_topology::{ParameterKey, SettingsCommand, TopologyCommand};
+
+/// Returns a shovel's definition rather than its status, as RabbitMQ does.
+pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    let topology = &context.node().cluster.topology();
+    let value = topology.read(|topology| {
+        let value = topology.parameter_table().parameter(COMPONENT, vhost, name);
+        value.map(crate::api::web::json::from_amqp)
+    });
+    let mut value = value.ok_or_else(ApiError::not_found)?;
+    super::link_uris::hide_passwords(context, &mut value);
+    context.object_response(json!({
+        "component": COMPONENT,
+        "vhost": vhost,
+        "name": name,
+        "value": value,
+    }))
+}
+
+pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    defined(context, vhost, name)?;
+    let delete = SettingsCommand::DeleteParameter {
+        component: COMPONENT.to_owned(),
+        vhost: vhost.to_owned(),
+        name: name.to_owned(),
+    };
+    context
+        .change_topology(TopologyCommand::Settings(delete))
+        .await?;
+    Ok(ApiResponse::NoContent)
+}
+
+pub async fn restart_anywhere(context: &Context, vhost: &str, name: &str) -> HandlerResult {
+    defined(context, vhost, name)?;
+    let request = NodeQuery::RestartShovel {
+        vhost: vhost.to_owned(),
+        name: name.to_owned(),
+    };
+    let responses = peers::query_all(context, &request).await;
+    match responses.iter().any(|(.., restarted)| restarted == true) {
+        true => Ok(ApiResponse::NoContent),
+        false => Err(ApiError::not_found()),
+    }
+}
+
+/// The body keys that turn a rewind request into a copy.
+const COPY_KEYS: [&str; 7] = [
+    "target",
+    "rate",
+    "routing_key",
+    "header",
+    "message_id",
+    "correlation_id",
+    "text",
+];
+
+/// Whether a rewind request is for a copy of the retained messages, instead of a rewind of the queue itself.
+pub fn requests_copy(body: &JsonBody) -> bool {
+    COPY_KEYS.iter().any(|key| body.get(key).is_some())
+}
+
+/// Starts a shovel that copies `count` of a queue's retained messages from `since`, and returns its name. With `dry_run`, only validates
+/// the request.
+///
+/// # Errors
+/// 400 if the queue is already being copied or the filter is invalid. 401 if the user may not set parameters.
+pub async fn start_copy(
+    context: &Context,
+    (vhost, queue): (&str, &str),
+    (since, count): (Timestamp, u64),
+    body: &JsonBody,
+    dry_run: bool,
+) -> Result<String, ApiError> {
+    if !context.caller.is_policymaker() {
+        let reason = "copying messages creates a shovel, which requires the policymaker tag";
+        return Err(ApiError::not_authorised(reason));
+    }
+    let mut filter = Map::new();
+    for key in &COPY_KEYS[2..] {
+        if let Some(text) = body.text(key)? {
+            filter.insert(key.replace('_', "-"), json!(text));
+        }
+    }
+    let address = format!("amqp:///{}", quote(vhost).replace('+', "%20"));
+    let target = body.text("target")?;
+    let mut value = json!({
+        "src-uri": address,
+        "dest-uri": address,
+        "src-queue": queue,
+        "src-predeclared": true,
+        "src-rewind-to": since.0,
+        "src-delete-after": count,
+        "dest-queue": target.as_deref().unwrap_or(queue),
+    });
+    if !filter.is_empty() {
+        value["filter"] = Value::Object(filter);
+    }
+    if let Some(rate) = body.get("rate") {
+        value["rate"] = rate.clone();
+    }
+    let name = format!("rewind {queue}");
+    let commands = policies::parameter_commands(COMPONENT, vhost, &name, &value)?;
+    if dry_run {
+        return Ok(name);
+    }
+    if defined(context, vhost, &name).is_ok() && !is_terminated(context, vhost, &name).await {
+        let reason = format!("queue '{queue}' is already being copied by the shovel '{name}'");
+        return Err(ApiError::bad_request(reason));
+    }
+    for command in commands {
+        context
+            .change_topology(TopologyCommand::Settings(command))
+            .await?;
+    }
+    Ok(name)
+}
+
+/// Whether a shovel has terminated, and so will not restart by itself soon.
+async fn is_terminated(context: &Context, vhost: &str, name: &str) -> bool {
+    let responses = peers::query_all(context, &NodeQuery::Shovels).await;
+    let mut rows = responses
+        .iter()
+        .flat_map(|(.., rows)| rows.as_array().into_iter().flatten());
+    rows.any(|row| row["vhost"] == vhost && row["name"] == name && row["state"] == "terminated")
+}
+
+fn defined(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
+    let topology = &context.node().cluster.topology();
+    let defined = topology.read(|topology| {
+        topology
+            .parameter_table()
+            .parameter(COMPONENT, vhost, name)
+            .is_some()
+    });
+    defined.then_some(()).ok_or_else(ApiError::not_found)
+}
+
+pub async fn list_all(context: &Context) -> HandlerResult {
+    let wanted = context.vhost_filter();
+    let responses = peers::query_all(context, &NodeQuery::Shovels).await;
+    let rows = responses.into_iter().flat_map(|(.., rows)| match rows {
+        Value::Array(rows) => rows,
+        _ => Vec::new(),
+    });
+    let mut rows: Vec<Value> = rows.collect();
+    rows.extend(starting_rows(&context.api, &rows));
+    let visible = |row: &Value| {
+        let vhost = row["vhost"].as_str().unwrap_or_default();
+        wanted.as_ref().is_none_or(|wanted| wanted == vhost) && context.can_see_objects_in(vhost)
+    };
+    rows.retain(visible);
+    context.list_response(rows)
+}
+
+/// Returns rows for the shovels that are defined but run on no node, because they are still being assigned to one.
+fn starting_rows(api: &Api, running: &[Value]) -> Vec<Value> {
+    let running: BTreeSet<_> = running
+        .iter()
+        .map(|row| (row["vhost"].as_str(), row["name"].as_str()))
+        .collect();
+    api.node.topology().read(|topology| {
+        let waiting = topology
+            .parameter_table()
+            .parameters_of(COMPONENT)
+            .map(|(key, _)| key);
+        let waiting =
+            waiting.filter(|(_, vhost, name)| !running.contains(&(Some(vhost), Some(name))));
+        let row = |key: &ParameterKey| {
+            let runner = topology
+                .parameter_table()
+                .runner_of(key)
+                .and_then(|node| topology.members().node(node));
+            json!(ShovelRow {
+                node: runner.map_or(&api.names.node, |node| &node.name).clone(),
+                timestamp: date_and_time(WallClock.now().0 / 1000),
+                name: key.2.clone(),
+                vhost: key.1.clone(),
+                kind: "dynamic".to_owned(),
+                state: ShovelRowState::Starting,
+            })
+        };
+        waiting.map(row).collect()
+    })
+}
+
+/// `GET leveret/shovels/VHOST`: the results of shovels that have ended, newest first.
+pub async fn ended(context: &Context, vhost: &str) -> HandlerResult {
+    let responses = peers::query_all(context, &NodeQuery::EndedShovels).await;
+    let rows = responses.into_iter().flat_map(|(.., rows)| match rows {
+        Value::Array(rows) => rows,
+        _ => Vec::new(),
+    });
+    let mut rows: Vec<Value> = rows.filter(|row| row["vhost"] == vhost).collect();
+    rows.sort_by_key(|row| std::cmp::Reverse(row["ended_at"].as_u64()));
+    context.list_response(rows)
+}
+
+/// Returns the ended shovels that ran on this node.
+pub fn local_ended(api: &Api) -> Value {
+    let ended = api.shovels.finished().into_iter();
+    let row = |one: FinishedShovel| {
+        json!(EndedShovel {
+            vhost: one.vhost,
+            name: one.name,
+            node: api.names.node.clone(),
+            ended_at: one.at.0,
+            stopped: !one.completed,
+            forwarded: one.forwarded,
+            skipped: one.skipped,
+        })
+    };
+    ended.map(row).collect()
+}
+
+/// Returns the status of the shovels on this node.
+pub fn local_rows(api: &Api) -> Value {
+    let views = api.shovels.all();
+    views.iter().map(|view| row(api, view)).collect()
+}
+
+fn row(api: &Api, view: &ShovelView) -> Value {
+    let mut definition_fields = Vec::new();
+    let state = match &view.state {
+        ShovelState::Starting => ShovelRowState::Starting,
+        ShovelState::Terminated { reason } => ShovelRowState::Terminated {
+            reason: reason.clone(),
+        },
+        ShovelState::Running {
+            source,
+            destination,
+            definition,
+            declared,
+        } => {
+            definition_fields = definition.fields();
+            ShovelRowState::Running(RunningShovel {
+                src_uri: source.clone(),
+                dest_uri: destination.clone(),
+                src_protocol: definition.protocols()[0].to_owned(),
+                dest_protocol: definition.protocols()[1].to_owned(),
+                src_queue_declared: declared.source,
+                dest_queue_declared: declared.destination,
+                blocked_status: if view.blocked { "blocked" } else { "running" }.to_owned(),
+                warning: view.warning(),
+                remaining: view.progress.remaining.into(),
+                pending: view.progress.pending,
+                forwarded: view.progress.forwarded,
+                examined: view.progress.examined,
+            })
+        }
+    };
+    let mut row = json!(ShovelRow {
+        node: api.names.node.clone(),
+        timestamp: date_and_time(view.since.0 / 1000),
+        name: view.name.clone(),
+        vhost: view.vhost.clone(),
+        kind: leveret_shovel::shovel_type(&view.vhost).to_owned(),
+        state
+    });
+    for (key, value) in definition_fields {
+        row[key.replace('-', "_")] = json!(value);
+    }
+    row
+}

@@ -1,0 +1,520 @@
+//! The cluster overview, `whoami`, and the small endpoints that tools probe.
+
+use std::collections::BTreeSet;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use leveret_api_types::rabbitmq::{ERLANG_FULL_VERSION, ERLANG_VERSION};
+use prometheus::IntCounter;
+use serde_json::{Value, json};
+
+use super::node_query::NodeQuery;
+use super::peers;
+use crate::api::message::history::{self, SampleRanges};
+use crate::api::web::auth::ApiUser;
+use crate::api::web::coverage;
+use crate::api::web::error::ApiError;
+use crate::api::{Api, ApiResponse, Context, HandlerResult, Listener};
+use leveret_amqp::{AMQPValue, LongString};
+use leveret_base::ClusterLevel;
+use leveret_topology::{ParameterTable, SettingsCommand, Topology, TopologyCommand, hash_password};
+
+/// RabbitMQ feature flags that tools check for. All are reported as enabled and required.
+const FEATURES: [&str; 17] = [
+    "classic_mirrored_queue_version",
+    "classic_queue_type_delivery_support",
+    "detailed_queues_endpoint",
+    "direct_exchange_routing_v2",
+    "empty_basic_get_metric",
+    "feature_flags_v2",
+    "implicit_default_bindings",
+    "khepri_db",
+    "listener_records_in_ets",
+    "maintenance_mode_status",
+    "message_containers",
+    "quorum_queue",
+    "rabbitmq_4.0.0",
+    "rabbitmq_4.2.0",
+    "restart_streams",
+    "tracking_records_in_ets",
+    "user_limits",
+];
+
+/// RabbitMQ 4.2's deprecated features: name, deprecation phase, and whether Leveret permits the feature.
+const DEPRECATED: [(&str, &str, bool); 7] = [
+    ("amqp_address_v1", "permitted_by_default", false),
+    ("classic_queue_mirroring", "removed", false),
+    ("global_qos", "permitted_by_default", true),
+    (
+        "management_metrics_collection",
+        "permitted_by_default",
+        true,
+    ),
+    ("queue_master_locator", "permitted_by_default", false),
+    ("ram_node_type", "removed", false),
+    ("transient_nonexcl_queues", "permitted_by_default", true),
+];
+
+pub async fn whoami(context: &Context) -> HandlerResult {
+    context.object_response(user_row(context, &context.caller))
+}
+
+pub async fn version(context: &Context) -> HandlerResult {
+    Ok(ApiResponse::Json(json!(context.api.names.version)))
+}
+
+pub async fn name(context: &Context) -> HandlerResult {
+    context.object_response(json!({"name": context.node().cluster_name()}))
+}
+
+pub async fn extensions(context: &Context) -> HandlerResult {
+    context.list_response(vec![json!({"javascript": "dispatcher.js"})])
+}
+
+pub async fn feature_flags(context: &Context) -> HandlerResult {
+    context.list_response(features(context))
+}
+
+pub async fn deprecated_features(context: &Context) -> HandlerResult {
+    context.list_response(deprecated())
+}
+
+pub async fn deprecated_in_use(context: &Context) -> HandlerResult {
+    context.list_response(used_deprecated_features(context))
+}
+
+/// Handles an operation that has no effect in Leveret.
+pub async fn no_op(_: &Context) -> HandlerResult {
+    Ok(ApiResponse::NoContent)
+}
+
+/// Streams a backup as a single file.
+pub async fn backup(context: &Context) -> HandlerResult {
+    let backup = leveret_control::BackupWriter::new(&context.node().cluster).stream();
+    Ok(ApiResponse::Stream(backup, "leveret.backup"))
+}
+
+/// Clears the statistics samples on all nodes.
+pub async fn reset(context: &Context) -> HandlerResult {
+    peers::query_all(context, &NodeQuery::Reset).await;
+    Ok(ApiResponse::NoContent)
+}
+
+pub async fn reset_node(context: &Context, name: &str) -> HandlerResult {
+    let node = peers::node_named(context, name)?;
+    peers::query_node(context, node, &NodeQuery::Reset).await?;
+    Ok(ApiResponse::NoContent)
+}
+
+pub async fn hash(context: &Context, password: &str) -> HandlerResult {
+    let hashing = context.api.options.passwords.hashing;
+    let hash = hash_password(hashing, rand::random(), password);
+    context.object_response(json!({"ok": hash}))
+}
+
+pub async fn rename(context: &Context) -> HandlerResult {
+    let body = context.request.object()?;
+    body.require(&["name"])?;
+    let name = body.text("name")?.unwrap_or_default();
+    let set = SettingsCommand::PutGlobal {
+        name: ParameterTable::CLUSTER_NAME.to_owned(),
+        value: AMQPValue::LongString(LongString::from(name)),
+    };
+    context
+        .change_topology(TopologyCommand::Settings(set))
+        .await?;
+    Ok(ApiResponse::NoContent)
+}
+
+/// Returns a node's authentication attempts, by protocol.
+pub async fn attempts(context: &Context, node: &str) -> HandlerResult {
+    let node = peers::node_named(context, node)?;
+    let request = NodeQuery::Attempts { reset: false };
+    match peers::query_node(context, node, &request).await? {
+        Value::Array(rows) => context.list_response(rows),
+        _ => context.list_response(Vec::new()),
+    }
+}
+
+pub async fn reset_attempts(context: &Context, node: &str) -> HandlerResult {
+    let node = peers::node_named(context, node)?;
+    let request = NodeQuery::Attempts { reset: true };
+    peers::query_node(context, node, &request).await?;
+    Ok(ApiResponse::NoContent)
+}
+
+/// Authentication attempts by source address. Sources are not tracked, so the list is empty.
+pub async fn attempts_by_source(context: &Context, node: &str) -> HandlerResult {
+    peers::node_named(context, node)?;
+    match context.is_method("DELETE") {
+        true => Ok(ApiResponse::NoContent),
+        false => context.list_response(Vec::new()),
+    }
+}
+
+/// Clears this node's statistics samples.
+pub fn reset_local(api: &Api) -> Value {
+    api.samples.clear();
+    true.into()
+}
+
+/// Returns this node's authentication attempts, and resets the counters if `reset` is set.
+pub fn local_attempts(api: &Api, reset: bool) -> Value {
+    let counters = counters(api).into_iter();
+    let rows = counters.map(|(protocol, [all, succeeded, failed])| {
+        let row = json!({
+            "protocol": protocol,
+            "auth_attempts": all.get(),
+            "auth_attempts_failed": failed.get(),
+            "auth_attempts_succeeded": succeeded.get(),
+        });
+        if reset {
+            for counter in [all, succeeded, failed] {
+                counter.reset();
+            }
+        }
+        row
+    });
+    rows.collect()
+}
+
+fn counters(api: &Api) -> [(&'static str, [&IntCounter; 3]); 2] {
+    let stats = &api.node.stats;
+    [
+        (
+            "amqp091",
+            [
+                &stats.auth_attempts,
+                &stats.auth_attempts_succeeded,
+                &stats.auth_attempts_failed,
+            ],
+        ),
+        (
+            "http",
+            [
+                &stats.http_auth_attempts,
+                &stats.http_auth_attempts_succeeded,
+                &stats.http_auth_attempts_failed,
+            ],
+        ),
+    ]
+}
+
+/// The web UI's login. Returns the credentials that the UI sends with every later request.
+pub async fn login(context: &Context) -> HandlerResult {
+    let form =
+        crate::api::web::request::parameters(&String::from_utf8_lossy(&context.request.body));
+    let text = |key: &str| form.get(key).cloned().unwrap_or_default();
+    let basic = crate::api::web::auth::basic_login(&context.request.headers)
+        .filter(|_| !form.contains_key("username"));
+    let (user, password) = basic.unwrap_or_else(|| (text("username"), text("password")));
+    let user_info = context.login(&user, &password).await?;
+    let (kind, value) = match crate::api::web::session::begin(&context.api, &user, &password) {
+        Some(token) => ("bearer", token),
+        None => ("basic", STANDARD.encode(format!("{user}:{password}"))),
+    };
+    Ok(ApiResponse::Json(json!({
+        "token": {"type": kind, "value": value},
+        "user": user_row(context, &user_info),
+    })))
+}
+
+fn user_row(context: &Context, user_info: &ApiUser) -> Value {
+    let is_internal = user_info.operator || user_info.principal.is_internal();
+    let mut row =
+        json!({"name": user_info.name, "tags": user_info.tags, "is_internal_user": is_internal});
+    if let Some(minutes) = context.api.options.front.session_minutes {
+        row["login_session_timeout"] = json!(minutes);
+    }
+    row
+}
+
+/// Enables a feature flag, or `all` of them. Only feature levels can be disabled, until an upgrade is complete.
+pub async fn enable_feature_flag(context: &Context, name: &str) -> HandlerResult {
+    let levels = ClusterLevel::ALL.map(|(level, _)| level);
+    let level = levels.into_iter().find(|level| level_name(*level) == name);
+    let level = match name {
+        "all" => ClusterLevel::NEWEST,
+        _ => level.unwrap_or_default(),
+    };
+    if level == ClusterLevel::FIRST && !features(context).iter().any(|row| row["name"] == *name) {
+        return Err(ApiError::bad_request("unsupported"));
+    }
+    let levels = leveret_control::FeatureLevels::new(&context.node().cluster);
+    let result = levels.raise_now(level).await;
+    result.map_err(|error| ApiError::bad_request(error.to_string()))?;
+    Ok(ApiResponse::NoContent)
+}
+
+fn level_name(level: ClusterLevel) -> String {
+    format!("leveret_level_{level}")
+}
+
+fn features(context: &Context) -> Vec<Value> {
+    let topology = &context.node().cluster.topology();
+    let enabled_level = topology.read(Topology::level);
+    let flag = |name: &str, stability: &str| {
+        json!({
+            "name": name,
+            "desc": "",
+            "doc_url": "",
+            "state": "enabled",
+            "stability": stability,
+            "require_level": "hard",
+            "experiment_level": "unsupported",
+            "callbacks": [],
+            "provided_by": "rabbit",
+        })
+    };
+    let mut rows: Vec<Value> = FEATURES.iter().map(|name| flag(name, "required")).collect();
+    rows.push(flag("stream_queue", "required"));
+    rows.extend(ClusterLevel::ALL.map(|(level, description)| {
+        let mut row = flag(&level_name(level), "stable");
+        row["desc"] = json!(description);
+        if level > enabled_level {
+            row["state"] = json!("disabled");
+        }
+        row
+    }));
+    rows
+}
+
+fn deprecated() -> Vec<Value> {
+    let feature = |(name, phase, permitted): &(&str, &str, bool)| {
+        json!({
+            "name": name,
+            "desc": "",
+            "deprecation_phase": phase,
+            "doc_url": "",
+            "provided_by": "rabbit",
+            "state": if *permitted { "permitted" } else { "denied" },
+        })
+    };
+    DEPRECATED.iter().map(feature).collect()
+}
+
+/// Returns the deprecated features in use. Only transient non-exclusive queues are detected.
+fn used_deprecated_features(context: &Context) -> Vec<Value> {
+    let topology = &context.node().cluster.topology();
+    let transient = topology.read(|topology| {
+        let mut queues = topology.queues();
+        queues.any(|queue| !queue.durable && queue.exclusive.is_none())
+    });
+    let mut rows = deprecated();
+    rows.retain(|row| transient && row["name"] == "transient_nonexcl_queues");
+    rows
+}
+
+fn tags(tags: &[(String, String)]) -> Value {
+    tags.iter()
+        .map(|(name, value)| (name.clone(), json!(value)))
+        .collect()
+}
+
+/// Returns the exchange types, for the overview and the node list.
+pub fn exchange_types() -> Value {
+    let kinds = [
+        (
+            "direct",
+            "AMQP direct exchange, as per the AMQP specification",
+        ),
+        (
+            "fanout",
+            "AMQP fanout exchange, as per the AMQP specification",
+        ),
+        (
+            "headers",
+            "AMQP headers exchange, as per the AMQP specification",
+        ),
+        (
+            "topic",
+            "AMQP topic exchange, as per the AMQP specification",
+        ),
+        ("x-consistent-hash", "Consistent Hashing Exchange"),
+        ("x-delayed-message", "Delayed Message Exchange."),
+        ("x-jms-topic", "JMS selector exchange"),
+        (
+            "x-local-random",
+            "Picks one random local binding (queue) to route via (to).",
+        ),
+        (
+            "x-message-deduplication",
+            "Fanout exchange that drops duplicates",
+        ),
+        ("x-modulus-hash", "Modulus Hashing Exchange"),
+        (
+            "x-random",
+            "Picks one random binding (queue) to route via (to).",
+        ),
+        ("x-recent-history", "Recent History Exchange."),
+    ];
+    kinds
+        .iter()
+        .map(|(name, description)| json!({"name": name, "description": description, "enabled": true}))
+        .collect()
+}
+
+fn listener_row(api: &Api, listener: &Listener) -> Value {
+    json!({
+        "node": api.names.node,
+        "protocol": listener.protocol,
+        "ip_address": listener.address.ip().to_string(),
+        "port": listener.address.port(),
+        "socket_opts": {"backlog": 1024, "nodelay": true},
+        "tls": listener.protocol.ends_with("ssl") || listener.protocol.starts_with("https"),
+    })
+}
+
+/// Returns the management API's web contexts, one per listener.
+pub fn contexts(api: &Api) -> Value {
+    let prefix = &api.options.front.prefix;
+    let path = if prefix.is_empty() { "/" } else { prefix };
+    let http = api.listeners();
+    let http = http.filter(|listener| matches!(listener.protocol, "http" | "https"));
+    http.map(|listener| {
+        json!({
+            "node": api.names.node,
+            "description": "RabbitMQ Management",
+            "path": path,
+            "ip": listener.address.ip().to_string(),
+            "port": listener.address.port().to_string(),
+            "ssl_opts": [],
+            "cowboy_opts": "[]",
+        })
+    })
+    .collect()
+}
+
+/// Returns this node's contribution to the overview.
+pub fn local_overview(api: &Api, ranges: SampleRanges, vhosts: Option<&BTreeSet<String>>) -> Value {
+    if let Some(vhosts) = vhosts {
+        return json!({"sums": {"objects": crate::api::access::vhosts::local_objects(api, vhosts)}});
+    }
+    let stats = &api.node.stats;
+    let listeners = api.listeners();
+    json!({
+        "sums": {
+            "message_stats": api.samples.messages(api, ranges),
+            "churn_rates": api.samples.churn(api, ranges),
+            "queue_totals": api.samples.lengths(api, ranges),
+            "objects": {
+                "connections": api.node.clients.count(),
+                "channels": stats.channels.get(),
+                "consumers": stats.consumers.get(),
+            },
+        },
+        "listeners": listeners.map(|one| listener_row(api, &one)).collect::<Vec<_>>(),
+        "contexts": contexts(api),
+        coverage::SAMPLES: api.samples.length_samples(None, ranges),
+    })
+}
+
+pub async fn overview(context: &Context) -> HandlerResult {
+    let names = &context.api.names;
+    let node = context.node();
+    let without_stats = context.request.is_set("disable_stats");
+    // Only a user who lacks access to some vhost gets the costlier sums over the others.
+    let mut vhosts: BTreeSet<String> = node
+        .topology()
+        .read(|topology| topology.vhost_table().names().map(str::to_owned).collect());
+    let is_restricted = vhosts
+        .extract_if(.., |vhost| !context.can_see_vhost(vhost))
+        .count()
+        > 0;
+    let (queues, exchanges) = node.topology().read(|topology| {
+        let exchanges = topology
+            .vhost_table()
+            .exchanges()
+            .filter(|exchange| !is_restricted || vhosts.contains(&*exchange.vhost));
+        let queues = match is_restricted {
+            true => topology
+                .queues()
+                .filter(|queue| vhosts.contains(&*queue.vhost))
+                .count() as u64,
+            false => topology.listed_queue_count(),
+        };
+        (queues, exchanges.count())
+    });
+    let request = NodeQuery::Overview {
+        ranges: context.ranges,
+        vhosts: is_restricted.then(|| vhosts.clone()),
+    };
+    let (mut sums, mut listeners, mut contexts) = (json!({}), Vec::new(), Vec::new());
+    let responses = peers::query_all(context, &request).await;
+    for (_, _, overview) in &responses {
+        history::add(&mut sums, &overview["sums"]);
+        listeners.extend(
+            overview["listeners"]
+                .as_array()
+                .cloned()
+                .unwrap_or_default(),
+        );
+        contexts.extend(overview["contexts"].as_array().cloned().unwrap_or_default());
+    }
+    if let Value::Object(lengths) = &mut sums["queue_totals"] {
+        coverage::complete(
+            lengths,
+            responses
+                .iter()
+                .map(|(.., overview)| &overview[coverage::SAMPLES]),
+        );
+    }
+    if is_restricted {
+        [sums["message_stats"], sums["queue_totals"]] =
+            crate::api::access::vhosts::totals(context, &vhosts).await;
+        sums["churn_rates"] = json!({});
+    }
+    let mut totals = json!({
+        "connections": sums["objects"]["connections"],
+        "queues": queues,
+        "exchanges": exchanges,
+    });
+    let mut row = json!({
+        "management_version": names.version,
+        "rabbitmq_version": names.version,
+        "product_name": names.product,
+        "product_version": names.version,
+        "leveret_version": env!("CARGO_PKG_VERSION"),
+        "erlang_version": ERLANG_VERSION,
+        "erlang_full_version": ERLANG_FULL_VERSION,
+        "crypto_lib_version": "",
+        "cluster_name": context.node().cluster_name(),
+        "cluster_tags": tags(&names.cluster_tags),
+        "node_tags": tags(&names.node_tags),
+        "rates_mode": "basic",
+        "sample_retention_policies": {
+            "global": [600, 3_600, 28_800, 86_400, 604_800],
+            "basic": [600, 3_600, 28_800, 86_400],
+            "detailed": [600],
+        },
+        "exchange_types": exchange_types(),
+        "disable_stats": without_stats,
+        "enable_queue_totals": context.request.is_set("enable_queue_totals"),
+        "is_op_policy_updating_enabled": !context.api.options.front.operator_policies_fixed,
+        "require_definition_json_extension": false,
+        "default_queue_type": names.default_queue_type,
+        "release_series_support_status": "supported",
+    });
+    row["node"] = json!(names.node);
+    if !without_stats {
+        totals["channels"] = sums["objects"]["channels"].clone();
+        totals["consumers"] = sums["objects"]["consumers"].clone();
+        for key in ["message_stats", "churn_rates", "queue_totals"] {
+            row[key] = sums[key].clone();
+        }
+        row["statistics_db_event_queue"] = json!(0);
+    }
+    row["object_totals"] = totals;
+    let is_monitor = context.caller.is_monitor();
+    row["listeners"] = if is_monitor {
+        listeners.into()
+    } else {
+        json!([])
+    };
+    row["contexts"] = if is_monitor {
+        contexts.into()
+    } else {
+        json!([])
+    };
+    context.object_response(row)
+}

@@ -1,0 +1,420 @@
+//! Cluster-wide statistics: requests to other nodes, and this node's responses to theirs.
+//!
+//! Any node can respond for the entire cluster. [`handle_request`] answers a [`NodeQuery`],
+//! directly on this node and through `Cluster::ask_peers` on the others. Paginated lists take two steps: the
+//! keys of all rows, then the rows of the page.
+//!
+//! Each step times out after two seconds, and requests at most [`ROWS_PER_REQUEST`] rows at a time. A node that does not respond is listed
+//! in the `x-leveret-silent-nodes` response header, and shown as down in `/nodes`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::node_query::{ClientQuery, NodeQuery};
+use super::{configuration, nodes, overview};
+use super::{events, health, log, sets};
+use crate::api::access::logins;
+use crate::api::access::vhosts;
+use crate::api::client::{channels, connections};
+use crate::api::doctor;
+use crate::api::legacy;
+use crate::api::link::{federation, shovels};
+use crate::api::message::{peek, trace};
+use crate::api::queue::queue_stats;
+use crate::api::topology::exchanges;
+use crate::api::topology::topics;
+use crate::api::web::auth::{ApiUser, UserOrigin};
+use crate::api::web::error::ApiError;
+use crate::api::web::list;
+use crate::api::{Api, ApiResponse, Context, HandlerResult};
+use leveret_base::{NodeId, QueueId, SessionId, SetId};
+use leveret_control::ServiceTask;
+use leveret_http::http_runtime::spawn_on_http_runtime;
+
+/// The maximum number of rows in one request to a node.
+const ROWS_PER_REQUEST: usize = 2_000;
+
+/// Selects connections, channels or consumers.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ClientFilter {
+    /// Only those in this virtual host.
+    pub vhost: Option<String>,
+    /// Only those of this user.
+    pub user: Option<String>,
+    /// Only those whose user has this origin.
+    pub origin: Option<UserOrigin>,
+    /// Only those with this name.
+    pub name: Option<String>,
+}
+
+/// The two lists of clients.
+#[derive(Clone, Copy, Debug)]
+pub enum ClientKind {
+    Connections,
+    Channels,
+}
+
+impl ClientKind {
+    fn query(self, query: ClientQuery) -> NodeQuery {
+        match self {
+            Self::Connections => NodeQuery::Connections(query),
+            Self::Channels => NodeQuery::Channels(query),
+        }
+    }
+
+    fn local_keys(self, api: &Api, filter: &ClientFilter) -> Vec<ClientKey> {
+        match self {
+            Self::Connections => connections::keys(api, filter),
+            Self::Channels => channels::keys(api, filter),
+        }
+    }
+
+    async fn answer(self, api: &Arc<Api>, query: &ClientQuery) -> Value {
+        let Some(rows) = &query.rows else {
+            return self
+                .local_keys(api, &query.filter)
+                .iter()
+                .map(ClientKey::to_json)
+                .collect();
+        };
+        let rows: Vec<_> = rows
+            .iter()
+            .map(|(session, number)| (SessionId(*session), *number))
+            .collect();
+        match self {
+            Self::Connections => connections::rows(api, &rows, query.ranges).into(),
+            Self::Channels => channels::rows(api, &rows, query.ranges, query.detailed)
+                .await
+                .into(),
+        }
+    }
+}
+
+/// A connection, or a channel of one (`number` is 0 for the connection).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientKey {
+    /// Its vhost.
+    pub vhost: String,
+    /// Its name.
+    pub name: String,
+    /// The node it is on.
+    pub node: NodeId,
+    /// Its session.
+    pub session: SessionId,
+    /// Channel number.
+    pub number: u16,
+    /// The connection's user.
+    pub user: String,
+    /// The origin of that user. `None` if the node's release does not report it; such a node tells users apart only by name.
+    pub origin: Option<UserOrigin>,
+}
+
+impl ClientKey {
+    /// Returns whether the connection is this user's own.
+    pub fn belongs_to(&self, user: &ApiUser) -> bool {
+        self.user == user.name && self.origin.is_none_or(|origin| origin == user.origin())
+    }
+
+    fn to_json(&self) -> Value {
+        json!([
+            self.vhost,
+            self.name,
+            self.session.0,
+            self.number,
+            self.user,
+            self.origin
+        ])
+    }
+
+    fn from_json(value: &Value, node: NodeId) -> Option<Self> {
+        let text = |at: usize| Some(value.get(at)?.as_str()?.to_owned());
+        Some(Self {
+            vhost: text(0)?,
+            name: text(1)?,
+            node,
+            session: SessionId(value.get(2)?.as_u64()?),
+            number: u16::try_from(value.get(3)?.as_u64()?).ok()?,
+            user: text(4)?,
+            origin: value.get(5).map(UserOrigin::deserialize).transpose().ok()?,
+        })
+    }
+}
+
+/// Begins to answer the requests of other nodes.
+pub fn serve(api: &Arc<Api>) {
+    api.node.serve_peers();
+    let run = |task: ServiceTask| -> ServiceTask {
+        Box::pin(async { spawn_on_http_runtime(task).await.ok()? })
+    };
+    api.node.cluster.peer_services().serve(
+        api,
+        run,
+        async |api: Arc<Api>, mut request: NodeQuery| {
+            legacy::replace_former_names(&mut request);
+            let mut response = handle_request(&api, &request).await;
+            if !api.node.has(leveret_base::Feature::TypedRequests) {
+                legacy::add_former_names(&request, &mut response);
+            }
+            Some(response)
+        },
+    );
+}
+
+/// Handles a request for this node's data.
+async fn handle_request(api: &Arc<Api>, request: &NodeQuery) -> Value {
+    match request {
+        NodeQuery::Connections(query) => ClientKind::Connections.answer(api, query).await,
+        NodeQuery::Channels(query) => ClientKind::Channels.answer(api, query).await,
+        NodeQuery::Consumers { filter, queue } => {
+            let found = channels::consumers(api, filter, *queue).await;
+            found.into_iter().map(|(_, row)| row).collect()
+        }
+        NodeQuery::Holders { filter, queue } => {
+            let found = channels::consumers(api, filter, *queue).await.into_iter();
+            Value::Object(found.map(|(id, row)| (id.to_string(), row)).collect())
+        }
+        NodeQuery::Publishers { queue } => {
+            queue_stats::local_publishers(api, QueueId(*queue)).into()
+        }
+        NodeQuery::Messages { set, queue, asked } => {
+            peek::read_local_part(api, SetId(*set), QueueId(*queue), asked).await
+        }
+        NodeQuery::Trace { vhost, asked } => trace::search_local(api, vhost, asked).await,
+        NodeQuery::Close { session, reason } => {
+            connections::close_local(api, SessionId(*session), reason).into()
+        }
+        NodeQuery::ActOnConnections {
+            action,
+            sessions,
+            reason,
+        } => connections::apply_local_action(api, action, sessions, reason.as_deref()),
+        NodeQuery::Node { memory, ranges } => nodes::local_row(api, *memory, *ranges),
+        NodeQuery::Overview { ranges, vhosts } => {
+            overview::local_overview(api, *ranges, vhosts.as_ref())
+        }
+        NodeQuery::Vhosts { vhost, ranges } => vhosts::local_stats(api, vhost.as_deref(), *ranges),
+        NodeQuery::Exchanges { rows, ranges } => exchanges::local_stats(api, rows, *ranges),
+        NodeQuery::Queues { rows, ranges } => queue_stats::local_stats(api, rows, *ranges),
+        NodeQuery::Subscriptions { rows } => topics::local_stats(api, rows),
+        NodeQuery::ClearAuthCache => logins::clear_local_cache(api),
+        NodeQuery::ProtocolDetails { protocol, filter } => {
+            crate::api::client::streams::local_details(api, filter, protocol).await
+        }
+        NodeQuery::Reset => overview::reset_local(api),
+        NodeQuery::Attempts { reset } => overview::local_attempts(api, *reset),
+        NodeQuery::Alarms => health::local_alarm_rows(api).into(),
+        NodeQuery::Sets => health::running_sets(api).into(),
+        NodeQuery::Tier { request } => super::tier::handle_local(api, request).await,
+        NodeQuery::Replicas => sets::local_replicas(api),
+        NodeQuery::Configuration => configuration::local_configuration(api),
+        NodeQuery::Events => events::local_events(api),
+        NodeQuery::Log(query) => log::local_lines(api, query).await,
+        NodeQuery::LogLevel { level } => {
+            log::set_local_level(api, level.clone().unwrap_or_default()).await
+        }
+        NodeQuery::Doctor { threshold } => {
+            doctor::local_report(api, Duration::from_secs(*threshold)).await
+        }
+        NodeQuery::Shovels => shovels::local_rows(api),
+        NodeQuery::EndedShovels => shovels::local_ended(api),
+        NodeQuery::RestartShovel { vhost, name } => api.shovels.restart(vhost, name).into(),
+        NodeQuery::FederationLinks => federation::local_rows(api),
+        NodeQuery::RestartFederationLink { vhost, id } => api.federation.restart(vhost, id).into(),
+        NodeQuery::Unknown => Value::Null,
+    }
+}
+
+/// Sends a request to all other nodes, or to those in `only`. Returns the responses, and records the nodes that sent none.
+pub async fn query_others(
+    context: &Context,
+    request: &NodeQuery,
+    only: Option<&[NodeId]>,
+) -> Vec<(NodeId, String, Value)> {
+    let cluster = &context.node().cluster;
+    let mut responses = Vec::new();
+    for peer in cluster.ask_peers(request, only).await {
+        match peer.answer {
+            Some(response) => responses.push((peer.node, peer.name, response)),
+            None => {
+                context.unreachable_nodes.lock().insert(peer.name);
+            }
+        }
+    }
+    responses
+}
+
+/// Returns the responses of all nodes, starting with this one.
+pub async fn query_all(context: &Context, request: &NodeQuery) -> Vec<(NodeId, String, Value)> {
+    let local = handle_request(&context.api, request).await;
+    let node = context.node().cluster.node();
+    let mut responses = vec![(node, context.api.names.node.clone(), local)];
+    responses.extend(query_others(context, request, None).await);
+    responses
+}
+
+/// Returns the node that the `node` parameter names, or this node by default.
+///
+/// # Errors
+/// 404 if no node has that name.
+pub fn requested_node(context: &Context) -> Result<NodeId, ApiError> {
+    match context.request.parameter("node") {
+        None => Ok(context.node().cluster.node()),
+        Some(name) => node_named(context, name),
+    }
+}
+
+/// Looks up a cluster member by name.
+///
+/// # Errors
+/// 404 if no node has that name.
+pub fn node_named(context: &Context, name: &str) -> Result<NodeId, ApiError> {
+    let topology = &context.node().cluster.topology();
+    let node = topology.read(|topology| {
+        let mut nodes = topology.members().nodes();
+        nodes.find(|node| node.name == name).map(|node| node.id)
+    });
+    node.ok_or_else(ApiError::not_found)
+}
+
+/// Returns one node's response.
+///
+/// # Errors
+/// 503 if the node does not respond, or 400 if its release does not support the request.
+pub async fn query_node(
+    context: &Context,
+    node: NodeId,
+    request: &NodeQuery,
+) -> Result<Value, ApiError> {
+    let response = match node == context.node().cluster.node() {
+        true => Some(handle_request(&context.api, request).await),
+        false => {
+            let mut responses = query_others(context, request, Some(&[node])).await;
+            responses.pop().map(|(_, _, response)| response)
+        }
+    };
+    match response {
+        Some(Value::Null) => Err(ApiError::bad_request(
+            "the node runs an older release that does not support this request",
+        )),
+        Some(response) => Ok(response),
+        None => Err(ApiError::unavailable("the node is not responding")),
+    }
+}
+
+/// Returns the filter for the connections and channels that the user may see: all for monitoring users, otherwise their own.
+pub fn visibility_filter(context: &Context, vhost: Option<String>) -> ClientFilter {
+    let only = (!context.caller.is_monitor()).then_some(&context.caller);
+    ClientFilter {
+        vhost,
+        user: only.map(|user| user.name.clone()),
+        origin: only.map(ApiUser::origin),
+        name: None,
+    }
+}
+
+/// Returns the keys of the matching connections or channels in the cluster.
+pub async fn client_keys(
+    context: &Context,
+    kind: ClientKind,
+    filter: &ClientFilter,
+) -> Vec<ClientKey> {
+    let local = kind.local_keys(&context.api, filter);
+    if filter.name.is_some() && !local.is_empty() {
+        return local;
+    }
+    let request = kind.query(ClientQuery {
+        filter: filter.clone(),
+        ..ClientQuery::default()
+    });
+    let mut keys = local;
+    for (node, _, response) in query_others(context, &request, None).await {
+        let rows = response.as_array().into_iter().flatten();
+        keys.extend(rows.filter_map(|row| ClientKey::from_json(row, node)));
+    }
+    keys
+}
+
+/// Fetches the rows for these keys, in the same order. Connections and channels that have since closed are omitted.
+pub async fn client_rows(
+    context: &Context,
+    kind: ClientKind,
+    keys: &[ClientKey],
+    detailed: bool,
+) -> Vec<Value> {
+    let ranges = context.ranges;
+    let mut rows: Vec<Option<Value>> = vec![None; keys.len()];
+    let mut by_node: Vec<(NodeId, Vec<usize>)> = Vec::new();
+    for (at, key) in keys.iter().enumerate() {
+        match by_node
+            .iter_mut()
+            .find(|(node, indexes)| *node == key.node && indexes.len() < ROWS_PER_REQUEST)
+        {
+            Some((_, indexes)) => indexes.push(at),
+            None => by_node.push((key.node, vec![at])),
+        }
+    }
+    let requests = by_node.into_iter().map(|(node, indexes)| async move {
+        let wanted = indexes
+            .iter()
+            .map(|at| (keys[*at].session.0, keys[*at].number));
+        let request = kind.query(ClientQuery {
+            rows: Some(wanted.collect()),
+            detailed,
+            ranges,
+            ..ClientQuery::default()
+        });
+        let rows = match query_node(context, node, &request).await {
+            Ok(Value::Array(rows)) => rows,
+            _ => Vec::new(),
+        };
+        (indexes, rows)
+    });
+    for (indexes, found) in join_all(requests).await {
+        for (at, row) in indexes.into_iter().zip(found) {
+            rows[at] = Some(row).filter(|row| !row.is_null());
+        }
+    }
+    rows.into_iter().flatten().collect()
+}
+
+/// Handles a request to list connections or channels.
+pub async fn list_clients(context: &Context, kind: ClientKind) -> HandlerResult {
+    let filter = visibility_filter(context, context.vhost_filter());
+    let keys = client_keys(context, kind, &filter).await;
+    let name: fn(&ClientKey) -> (&str, &str) = |key| (&key.vhost, &key.name);
+    let mut selection = list::select(&context.request, keys, name)?;
+    for chunk in selection.rows.chunks(5 * ROWS_PER_REQUEST) {
+        let rows = client_rows(context, kind, chunk, false).await;
+        selection.pending.add(rows);
+    }
+    Ok(ApiResponse::Json(
+        selection.pending.finish(&context.request, Vec::new())?,
+    ))
+}
+
+/// Finds a connection or channel by name, if the user may see it.
+///
+/// # Errors
+/// 404 if it does not exist, or 401 if it belongs to another user.
+pub async fn find_client(
+    context: &Context,
+    kind: ClientKind,
+    name: &str,
+) -> Result<ClientKey, ApiError> {
+    let filter = ClientFilter {
+        name: Some(name.to_owned()),
+        ..ClientFilter::default()
+    };
+    let key = client_keys(context, kind, &filter).await.into_iter().next();
+    let key = key.ok_or_else(ApiError::not_found)?;
+    match context.caller.is_monitor() || key.belongs_to(&context.caller) {
+        true => Ok(key),
+        false => Err(ApiError::not_authorised(
+            "User not authorised to access object",
+        )),
+    }
+}

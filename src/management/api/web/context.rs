@@ -1,0 +1,121 @@
+//! The methods of a request's [`Context`] that handlers use.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde_json::Value;
+
+use super::auth::{self, ApiUser};
+use super::list;
+use crate::api::{ApiError, ApiResponse, Context, HandlerResult};
+use leveret_core::{Broker, DirectClient, Principal};
+use leveret_topology::TopologyCommand;
+
+impl Context {
+    /// Copies the context, for work that continues after the response has started.
+    pub(crate) fn fork(&self) -> Self {
+        Self {
+            api: Arc::clone(&self.api),
+            request: self.request.clone(),
+            vhost: self.vhost.clone(),
+            caller: self.caller.clone(),
+            peer: self.peer,
+            ranges: self.ranges,
+            unreachable_nodes: Mutex::default(),
+            warnings: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn node(&self) -> &Arc<Broker> {
+        &self.api.node
+    }
+
+    /// Authenticates credentials from the request's body.
+    pub(crate) async fn login(&self, user: &str, password: &str) -> Result<ApiUser, ApiError> {
+        if self.api.options.front.without_basic {
+            return Err(ApiError::not_authorised("Not_Authorized"));
+        }
+        let peer = SocketAddr::new(self.peer, 0);
+        let credentials = leveret_client::Credentials::Password {
+            user: user.to_owned(),
+            password: password.to_owned().into(),
+        };
+        auth::login(self.node(), credentials, peer).await
+    }
+
+    pub(crate) fn path(&self) -> Vec<&str> {
+        self.request.segments()
+    }
+
+    pub(crate) fn is_method(&self, method: &str) -> bool {
+        self.request.method.as_str() == method
+    }
+
+    /// Returns a handle that acts as the caller in a virtual host.
+    pub(crate) fn direct(&self, vhost: &str) -> DirectClient {
+        DirectClient::new(self.node(), &self.caller.principal, vhost)
+    }
+
+    /// Applies a topology command. The caller must already have been authorised.
+    pub(crate) async fn change_topology(&self, command: TopologyCommand) -> Result<(), ApiError> {
+        let user = Some(self.caller.principal.clone())
+            .filter(|user| !user.name().is_empty())
+            .unwrap_or_else(Principal::operator);
+        DirectClient::new(self.node(), &user, "")
+            .change_topology(command)
+            .await?;
+        Ok(())
+    }
+
+    /// Logs warnings about settings that have no effect, and adds them to the response.
+    pub(crate) fn warn(&self, warnings: impl IntoIterator<Item = String>) {
+        for warning in warnings {
+            tracing::warn!("{warning}");
+            self.warnings.lock().push(warning);
+        }
+    }
+
+    /// Whether the user may see the objects in a virtual host.
+    pub(crate) fn can_see_objects_in(&self, vhost: &str) -> bool {
+        self.caller.is_administrator() || self.has_vhost_access(vhost)
+    }
+
+    /// Whether the user may see a virtual host itself and its limits.
+    pub(crate) fn can_see_vhost(&self, vhost: &str) -> bool {
+        self.caller.is_monitor() || self.has_vhost_access(vhost)
+    }
+
+    pub(crate) fn has_vhost_access(&self, vhost: &str) -> bool {
+        let topology = &self.node().cluster.topology();
+        topology.read(|topology| topology.access(&self.caller.principal).allows_vhost(vhost))
+    }
+
+    pub(crate) fn has_vhost(&self, vhost: &str) -> bool {
+        let topology = &self.node().cluster.topology();
+        topology.read(|topology| topology.has_vhost(vhost))
+    }
+
+    pub(crate) fn vhost(&self) -> Option<&str> {
+        self.vhost.as_deref()
+    }
+
+    /// Returns the virtual host that a list is restricted to, by the path or the `x-vhost` header.
+    pub(crate) fn vhost_filter(&self) -> Option<String> {
+        let header = self
+            .request
+            .header("x-vhost")
+            .filter(|name| !name.is_empty());
+        self.vhost().or(header).map(str::to_owned)
+    }
+
+    /// Responds with 200 and an object, restricted to the requested columns.
+    pub(crate) fn object_response(&self, row: Value) -> HandlerResult {
+        Ok(ApiResponse::Json(list::columns(&self.request, row)))
+    }
+
+    /// Responds with 200 and an unpaginated list.
+    pub(crate) fn list_response(&self, rows: Vec<Value>) -> HandlerResult {
+        Ok(ApiResponse::Json(list::unpaged(&self.request, rows)?))
+    }
+}
