@@ -23,7 +23,8 @@ use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCause, ErrorCode, Li
 use leveret_client::{ChannelRequest, Settlement};
 use leveret_core::mqtt::MqttDisconnect;
 use leveret_transport::{
-    CloseCode, LoginFailure, ProtocolSession, RequestQueue, SessionIo, SessionLogin, SessionRequest,
+    CloseCode, LoginFailure, ProtocolSession, PublishHold, RequestQueue, SessionIo, SessionLogin,
+    SessionRequest,
 };
 
 pub use self::connect::MqttPeer;
@@ -141,7 +142,11 @@ impl MqttSession {
     #[must_use]
     pub fn new(settings: Arc<MqttSettings>, peer: MqttPeer) -> Self {
         Self {
-            io: SessionIo::default(),
+            io: SessionIo {
+                // Smaller publishes wait among the steps, so that the pings behind them are answered.
+                hold: PublishHold::new(STEP_BYTES_MAX),
+                ..SessionIo::default()
+            },
             settings,
             peer: Some(Box::new(peer)),
             version: None,

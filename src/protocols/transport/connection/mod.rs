@@ -445,9 +445,19 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
 
     /// Returns the number of bytes that it has read.
     fn read(&mut self, wire: &mut Wire) -> usize {
+        let is_finishing = self.client.frontend().io().hold.is_within_message();
         let upgrade = self.websocket.as_mut();
         let buffer = upgrade.map_or(&mut self.input, |upgrade| &mut upgrade.decoder.received);
-        match self.traffic.read(wire, buffer) {
+        let read = if is_finishing {
+            // The large buffer has room for megabytes of the next message, which would stay in memory.
+            let mut part = BytesMut::new();
+            self.traffic
+                .read(wire, &mut part)
+                .inspect(|_| buffer.extend_from_slice(&part))
+        } else {
+            self.traffic.read(wire, buffer)
+        };
+        match read {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Ok(0) => self.lose(),
             Err(error) => {
