@@ -13,7 +13,7 @@ use std::time::Duration;
 use leveret_topology::{NodeProfile, NodeRole, SetRecord};
 
 use super::ANY;
-use super::keys::{ConfigKey, ignored, set};
+use super::keys::{ConfigKey, assign, ignored, set};
 use super::value::{self, Expected};
 use kubernetes::KubernetesDraft;
 
@@ -164,20 +164,14 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "host name",
         "",
         "DNS name that resolves to the addresses of all nodes",
-        |d, _, v| {
-            d.cluster.dns = Some(v.to_owned());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.cluster.dns, Some(v.to_owned())),
     ),
     set(
         "cluster_formation.k8s.ordinal_start",
         "number",
         "0",
         "lowest ordinal of the StatefulSet's pods",
-        |d, _, v| {
-            d.cluster.kubernetes.ordinal_start = value::number(v, 0, u32::MAX.into())?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.cluster.kubernetes.ordinal_start, value::number(v, 0, u32::MAX.into())?),
     ),
     set(
         "cluster_formation.k8s.seed_node",
@@ -261,10 +255,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "milliseconds",
         "100",
         "interval between Raft heartbeats, 20 to 2000; must be the same on all nodes",
-        |d, _, v| {
-            d.cluster.config.heartbeat_ms = value::number(v, 20, 2_000)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.cluster.config.heartbeat_ms, value::number(v, 20, 2_000)?),
     ),
     set(
         "leveret.cluster.sets_per_node",
@@ -310,20 +301,14 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "host:port",
         "",
         "address that this node advertises to its peers",
-        |d, _, v| {
-            d.cluster.config.address = Some(v.to_owned());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.cluster.config.address, Some(v.to_owned())),
     ),
     set(
         "leveret.cluster.join",
         "host:port",
         "",
         "a member of an existing cluster to join; if set, this node never forms a new cluster",
-        |d, _, v| {
-            d.cluster.config.join = Some(v.to_owned());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.cluster.config.join, Some(v.to_owned())),
     ),
 ];
 

@@ -1,6 +1,6 @@
 //! The keys for the shared secret and for TLS between nodes.
 
-use crate::config::keys::{ConfigKey, set, text};
+use crate::config::keys::{ConfigKey, assign, set, text};
 
 pub(in crate::config) static KEYS: &[ConfigKey] = &[
     set(
@@ -9,8 +9,10 @@ pub(in crate::config) static KEYS: &[ConfigKey] = &[
         "",
         "the address of the inter-node listener, unless `leveret.cluster.listener` names one",
         |d, _, v| {
-            d.cluster.interface = Some(v.parse().map_err(|_| "an IP address")?);
-            Ok(None)
+            assign(
+                &mut d.cluster.interface,
+                Some(v.parse().map_err(|_| "an IP address")?),
+            )
         },
     ),
     set(
@@ -39,30 +41,21 @@ pub(in crate::config) static KEYS: &[ConfigKey] = &[
         "file",
         "",
         "CA certificate of the nodes' own certificates, which replace TLS by the shared secret; set all three files or none",
-        |d, _, v| {
-            d.cluster.config.tls[0] = Some(v.into());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.cluster.config.tls[0], Some(v.into())),
     ),
     set(
         "leveret.cluster.tls.certfile",
         "file",
         "",
         "this node's certificate",
-        |d, _, v| {
-            d.cluster.config.tls[1] = Some(v.into());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.cluster.config.tls[1], Some(v.into())),
     ),
     set(
         "leveret.cluster.tls.keyfile",
         "file",
         "",
         "private key of this node's certificate",
-        |d, _, v| {
-            d.cluster.config.tls[2] = Some(v.into());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.cluster.config.tls[2], Some(v.into())),
     ),
     set(
         "leveret.cluster.tls.mode",

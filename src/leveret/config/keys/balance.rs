@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{ConfigKey, set};
+use super::{ConfigKey, assign, set};
 use crate::config::cluster::zone_name;
 use crate::config::value;
 use leveret_control::BalanceMode;
@@ -17,12 +17,14 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "on",
         "whether the controller moves and spreads queues by load and disk space, only reports what it would do, or does neither",
         |d, _, v| {
-            d.config.balance.mode = match &*value::one_of(v, &["on", "advise", "off"])? {
-                "on" => BalanceMode::On,
-                "advise" => BalanceMode::Advise,
-                _ => BalanceMode::Off,
-            };
-            Ok(None)
+            assign(
+                &mut d.config.balance.mode,
+                match &*value::one_of(v, &["on", "advise", "off"])? {
+                    "on" => BalanceMode::On,
+                    "advise" => BalanceMode::Advise,
+                    _ => BalanceMode::Off,
+                },
+            )
         },
     ),
     set(
@@ -31,8 +33,10 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "60",
         "time over which load is averaged; the controller's other periods are multiples of it",
         |d, _, v| {
-            d.config.balance.window = Duration::from_secs(value::number(v, 1, DAY_SECONDS)?);
-            Ok(None)
+            assign(
+                &mut d.config.balance.window,
+                Duration::from_secs(value::number(v, 1, DAY_SECONDS)?),
+            )
         },
     ),
     set(
@@ -52,8 +56,10 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "64MiB",
         "amount per second that a broker set copies of a moving queue's backlog, at least 256 KiB",
         |d, _, v| {
-            d.config.balance.move_rate = value::within(value::own_bytes(v), 1 << 18, u64::MAX)?;
-            Ok(None)
+            assign(
+                &mut d.config.balance.move_rate,
+                value::within(value::own_bytes(v), 1 << 18, u64::MAX)?,
+            )
         },
     ),
     set(
@@ -86,11 +92,13 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "with `home`, each broker set has its majority in its home zone, and loses its last messages if that zone is destroyed; \
          a new value takes effect when all nodes have it",
         |d, _, v| {
-            d.cluster.config.zones.quorum = match &*value::one_of(v, &["spread", "home"])? {
-                "home" => QuorumPlacement::Home,
-                _ => QuorumPlacement::Spread,
-            };
-            Ok(None)
+            assign(
+                &mut d.cluster.config.zones.quorum,
+                match &*value::one_of(v, &["spread", "home"])? {
+                    "home" => QuorumPlacement::Home,
+                    _ => QuorumPlacement::Spread,
+                },
+            )
         },
     ),
     set(
@@ -99,9 +107,6 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "",
         "the zone that leads the topology and holds the internal queues; of two zones, it has the topology's majority; \
          a new value takes effect when all nodes have it",
-        |d, _, v| {
-            d.cluster.config.zones.main_zone = zone_name(v);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.cluster.config.zones.main_zone, zone_name(v)),
     ),
 ];

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::network::AMQP;
-use super::{ConfigKey, Remark, refused, set};
+use super::{ConfigKey, Remark, assign, refused, set};
 use crate::config::lookup::split_entry;
 use crate::config::value::{self, Expected};
 use leveret_net::tls::{RevocationCheck, RevocationOptions, RevocationSource};
@@ -112,11 +112,13 @@ pub(super) static TRUST_STORE: &[ConfigKey] = &[
         "30",
         "how often the directory is read; with 0, only on SIGHUP",
         |d, _, v| {
-            d.tls[AMQP].options.trust_store.refresh_interval = match value::number_u32(v, 0)? {
-                0 => Duration::MAX,
-                seconds => Duration::from_secs(seconds.into()),
-            };
-            Ok(None)
+            assign(
+                &mut d.tls[AMQP].options.trust_store.refresh_interval,
+                match value::number_u32(v, 0)? {
+                    0 => Duration::MAX,
+                    seconds => Duration::from_secs(seconds.into()),
+                },
+            )
         },
     )
     .live(),

@@ -9,7 +9,7 @@ use ::http::{HeaderName, HeaderValue};
 
 use super::super::value::{self, Expected};
 use super::network::{MANAGEMENT as M, PROMETHEUS as P};
-use super::{ConfigKey, HTTP_SERVER, Remark, ignored, set};
+use super::{ConfigKey, HTTP_SERVER, Remark, assign, ignored, set};
 use crate::config::ANY;
 use crate::config::draft::ConfigDraft;
 
@@ -98,70 +98,49 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "port",
         "15672",
         "port of the HTTP API",
-        |d, _, v| {
-            d.web[M].plain.0 = Some(value::number_u16(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[M].plain.0, Some(value::number_u16(v)?)),
     ),
     set(
         "management.tcp.ip",
         "ip",
         "::",
         "IP address of that listener; `::` is all interfaces, including IPv4",
-        |d, _, v| {
-            d.web[M].plain.1 = Some(ip(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[M].plain.1, Some(ip(v)?)),
     ),
     set(
         "management.listener.port",
         "port",
         "15672",
         "an older name of `management.tcp.port`",
-        |d, _, v| {
-            d.web[M].plain.0 = Some(value::number_u16(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[M].plain.0, Some(value::number_u16(v)?)),
     ),
     set(
         "management.listener.ip",
         "ip",
         "::",
         "an older name of `management.tcp.ip`",
-        |d, _, v| {
-            d.web[M].plain.1 = Some(ip(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[M].plain.1, Some(ip(v)?)),
     ),
     set(
         "management.listener.ssl",
         "switch",
         "false",
         "whether the `management.listener` listener uses TLS",
-        |d, _, v| {
-            d.web[M].plain_is_tls = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[M].plain_is_tls, value::switch(v)?),
     ),
     set(
         "management.ssl.port",
         "port",
         "15671",
         "port of the HTTP API with TLS, which is enabled if any of its TLS keys is set",
-        |d, _, v| {
-            d.web[M].tls.0 = Some(value::number_u16(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[M].tls.0, Some(value::number_u16(v)?)),
     ),
     set(
         "management.ssl.ip",
         "ip",
         "::",
         "IP address of that listener",
-        |d, _, v| {
-            d.web[M].tls.1 = Some(ip(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[M].tls.1, Some(ip(v)?)),
     ),
     set(
         "management.http.max_body_size",
@@ -179,10 +158,7 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "path",
         "",
         "path prefix before `/api`",
-        |d, _, v| {
-            d.config.api.front.prefix = path(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.api.front.prefix, path(v)?),
     ),
     set(
         "management.login_session_timeout",
@@ -190,8 +166,10 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "",
         "lifetime of a login session in the web UI; the broker refuses the session's token afterwards",
         |d, _, v| {
-            d.config.api.front.session_minutes = Some(value::number_u32(v, 1)?);
-            Ok(None)
+            assign(
+                &mut d.config.api.front.session_minutes,
+                Some(value::number_u32(v, 1)?),
+            )
         },
     ),
     set(
@@ -221,8 +199,10 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "",
         "time for which a browser may cache a CORS preflight response",
         |d, _, v| {
-            d.config.api.front.origins_max_age_s = Some(value::number_u32(v, 0)?);
-            Ok(None)
+            assign(
+                &mut d.config.api.front.origins_max_age_s,
+                Some(value::number_u32(v, 0)?),
+            )
         },
     ),
     set(
@@ -260,30 +240,21 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "switch",
         "false",
         "disable HTTP Basic authentication; only bearer tokens and unauthenticated checks remain",
-        |d, _, v| {
-            d.config.api.front.without_basic = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.api.front.without_basic, value::switch(v)?),
     ),
     set(
         "management.disable_stats",
         "switch",
         "false",
         "treat list requests as if they had `disable_stats=true`",
-        |d, _, v| {
-            d.config.api.front.without_stats = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.api.front.without_stats, value::switch(v)?),
     ),
     set(
         "management.enable_queue_totals",
         "switch",
         "false",
         "treat queue list requests as if they had `enable_queue_totals=true`",
-        |d, _, v| {
-            d.config.api.front.queue_totals = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.api.front.queue_totals, value::switch(v)?),
     ),
     set(
         "management.restrictions.operator_policy_changes.disabled",
@@ -291,8 +262,10 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "false",
         "make operator policies read-only (changes get status 405)",
         |d, _, v| {
-            d.config.api.front.operator_policies_fixed = value::switch(v)?;
-            Ok(None)
+            assign(
+                &mut d.config.api.front.operator_policies_fixed,
+                value::switch(v)?,
+            )
         },
     ),
     set(
@@ -300,10 +273,7 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "file",
         "",
         "an older name of `load_definitions`",
-        |d, _, v| {
-            d.config.definitions = Some(v.into());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.definitions, Some(v.into())),
     ),
 ];
 
@@ -313,40 +283,28 @@ pub(super) static PROMETHEUS: &[ConfigKey] = &[
         "port",
         "15692",
         "port of the metrics",
-        |d, _, v| {
-            d.web[P].plain.0 = Some(value::number_u16(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[P].plain.0, Some(value::number_u16(v)?)),
     ),
     set(
         "prometheus.tcp.ip",
         "ip",
         "::",
         "IP address of that listener",
-        |d, _, v| {
-            d.web[P].plain.1 = Some(ip(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[P].plain.1, Some(ip(v)?)),
     ),
     set(
         "prometheus.ssl.port",
         "port",
         "15691",
         "port of the metrics with TLS, which is enabled if any of its TLS keys is set",
-        |d, _, v| {
-            d.web[P].tls.0 = Some(value::number_u16(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[P].tls.0, Some(value::number_u16(v)?)),
     ),
     set(
         "prometheus.ssl.ip",
         "ip",
         "::",
         "IP address of that listener",
-        |d, _, v| {
-            d.web[P].tls.1 = Some(ip(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[P].tls.1, Some(ip(v)?)),
     ),
     set(
         "prometheus.return_per_object_metrics",
@@ -354,8 +312,10 @@ pub(super) static PROMETHEUS: &[ConfigKey] = &[
         "false",
         "whether `/metrics` has a line per queue, channel and connection, as `/metrics/per-object`",
         |d, _, v| {
-            d.config.prometheus_options.per_object = value::switch(v)?;
-            Ok(None)
+            assign(
+                &mut d.config.prometheus_options.per_object,
+                value::switch(v)?,
+            )
         },
     ),
     set(
@@ -363,10 +323,7 @@ pub(super) static PROMETHEUS: &[ConfigKey] = &[
         "path",
         "/metrics",
         "path of the aggregated metrics; `per-object`, `detailed`, `memory-breakdown` are below it",
-        |d, _, v| {
-            d.config.prometheus_options.path = path(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.prometheus_options.path, path(v)?),
     ),
     set(
         "prometheus.authentication.enabled",
@@ -374,8 +331,10 @@ pub(super) static PROMETHEUS: &[ConfigKey] = &[
         "false",
         "only users with the tag `monitoring` may read metrics, by HTTP Basic",
         |d, _, v| {
-            d.config.prometheus_options.authenticated = value::switch(v)?;
-            Ok(None)
+            assign(
+                &mut d.config.prometheus_options.authenticated,
+                value::switch(v)?,
+            )
         },
     ),
     set(

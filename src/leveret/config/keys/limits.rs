@@ -3,7 +3,7 @@
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
 use super::super::{Threshold, keys};
-use super::{ConfigKey, ignored, set};
+use super::{ConfigKey, assign, ignored, set};
 use keys::Remark;
 use leveret_base::Millis;
 use leveret_topology::UNLIMITED_LEASE;
@@ -15,10 +15,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "s",
         "60",
         "heartbeat timeout proposed to clients; 0 disables heartbeats",
-        |d, _, v| {
-            d.config.session.heartbeat_s = value::number_u16(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.session.heartbeat_s, value::number_u16(v)?),
     )
     .live(),
     set(
@@ -71,10 +68,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "count, or infinity",
         "infinity",
         "maximum number of consumers per channel",
-        |d, _, v| {
-            d.config.session.consumer_max_per_channel = value::limit(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.session.consumer_max_per_channel, value::limit(v)?),
     )
     .live(),
     set(
@@ -126,10 +120,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "switch",
         "false",
         "let `consumer_timeout` requeue the messages of every queue type without notifying the consumer",
-        |d, _, v| {
-            d.config.queue_defaults.silent_consumer_timeout = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.queue_defaults.silent_consumer_timeout, value::switch(v)?),
     ),
     set(
         "consumer_disconnected_timeout",
@@ -147,10 +138,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "fraction",
         "0.6",
         "fraction of the available memory at which the memory alarm blocks publishers",
-        |d, _, v| {
-            d.config.memory_high_watermark = value::part(v, 1.0)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.memory_high_watermark, value::part(v, 1.0)?),
     )
     .live(),
     set(
@@ -158,10 +146,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "bytes",
         "",
         "memory use at which the memory alarm blocks publishers; of this key and `.relative`, the last one applies",
-        |d, _, v| {
-            d.config.memory_high_watermark = Threshold::Absolute(value::bytes(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.memory_high_watermark, Threshold::Absolute(value::bytes(v)?)),
     )
     .live(),
     set(
@@ -169,10 +154,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "bytes",
         "",
         "available memory; overrides the value detected from the host or cgroup",
-        |d, _, v| {
-            d.config.total_memory_bytes = Some(value::within(value::bytes(v), 1, u64::MAX)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.total_memory_bytes, Some(value::within(value::bytes(v), 1, u64::MAX)?)),
     )
     .live(),
     set(
@@ -180,10 +162,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "bytes",
         "50MB",
         "free disk space below which the disk alarm blocks publishers",
-        |d, _, v| {
-            d.config.disk_free_limit = Threshold::Absolute(value::bytes(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.disk_free_limit, Threshold::Absolute(value::bytes(v)?)),
     )
     .live(),
     set(
@@ -191,10 +170,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "factor",
         "",
         "the free disk space limit, as a multiple of the available memory",
-        |d, _, v| {
-            d.config.disk_free_limit = value::part(v, 100.0)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.disk_free_limit, value::part(v, 100.0)?),
     )
     .live(),
     set(
@@ -214,10 +190,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "count, or infinity",
         "infinity",
         "maximum number of vhosts in the cluster",
-        |d, _, v| {
-            d.config.api.vhosts_max = value::limit(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.api.vhosts_max, value::limit(v)?),
     ),
     ignored(
         "vm_memory_calculation_strategy",

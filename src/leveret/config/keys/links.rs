@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Effect, Remark, ignored, set, text};
+use super::{ConfigKey, Effect, Remark, assign, ignored, set, text};
 use crate::config::source::decrypt_value;
 use leveret_base::erlang::ErlangTerm;
 use leveret_shovel::ShovelDefinition;
@@ -124,9 +124,10 @@ pub(super) static TLS: &[ConfigKey] = &[
         "verify_peer",
         "whether the other broker's certificate and name are verified; a parameter of the URI overrides each of these keys",
         |d, _, v| {
-            d.config.link_tls.verify =
-                value::one_of(v, &["verify_peer", "verify_none"])? == "verify_peer";
-            Ok(None)
+            assign(
+                &mut d.config.link_tls.verify,
+                value::one_of(v, &["verify_peer", "verify_none"])? == "verify_peer",
+            )
         },
     ),
     set(

@@ -3,7 +3,7 @@
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
 use super::super::{LogFile, LogFormat, keys::Remark};
-use super::{ConfigKey, TLS_LISTED, TLS_REST, ignored, set};
+use super::{ConfigKey, TLS_LISTED, TLS_REST, assign, ignored, set};
 use crate::config::lookup::is_near;
 use std::path::PathBuf;
 
@@ -72,10 +72,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "switch",
         "true",
         "log to standard output; always on if no log file is set",
-        |d, _, v| {
-            d.config.log_console = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.log_console, value::switch(v)?),
     ),
     set(
         "log.console.level",
@@ -114,40 +111,28 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "file, or false",
         "false",
         "log file",
-        |d, _, v| {
-            d.log.name = (v != "false").then(|| v.into());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.log.name, (v != "false").then(|| v.into())),
     ),
     set(
         "log.dir",
         "directory",
         DEFAULT_LOG_DIR,
         "directory of the log file, if `log.file` is a relative path",
-        |d, _, v| {
-            d.log.folder = v.into();
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.log.folder, v.into()),
     ),
     set(
         "log.file.rotation.size",
         "bytes",
         "0",
         "size at which the log file is rotated to `.0`, `.1`, …; 0 disables rotation",
-        |d, _, v| {
-            d.log.size_max = Some(value::own_bytes(v)?).filter(|size| *size > 0);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.log.size_max, Some(value::own_bytes(v)?).filter(|size| *size > 0)),
     ),
     set(
         "log.file.rotation.count",
         "count",
         "5",
         "number of rotated log files to keep",
-        |d, _, v| {
-            d.log.kept = value::number_u32(v, 0)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.log.kept, value::number_u32(v, 0)?),
     ),
     ignored("log.file.*", SAME_FORMAT)
         .named(&[FORMATTER, "formatter level rotation.compress rotation.date"]),

@@ -111,6 +111,11 @@ pub(super) const fn ignored(pattern: &'static str, reason: &'static str) -> Conf
     }
 }
 
+/// Stores a value that takes full effect.
+pub(super) fn assign<T>(field: &mut T, value: T) -> Result<Remark, Expected> {
+    store(field, Ok(value))
+}
+
 /// Stores the result of parsing a value.
 pub(super) fn store<T>(field: &mut T, value: Result<T, Expected>) -> Result<Remark, Expected> {
     *field = value?;

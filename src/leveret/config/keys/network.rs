@@ -2,7 +2,7 @@
 
 use super::super::value;
 use super::certificates::revocation_keys;
-use super::{ConfigKey, HTTP_SERVER, TLS_REST, ignored, set};
+use super::{ConfigKey, HTTP_SERVER, TLS_REST, assign, ignored, set};
 use leveret_base::Millis;
 use leveret_net::tls::{TlsVersion, is_cipher};
 
@@ -63,13 +63,10 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "ms, or infinity",
         "10000",
         "timeout of the AMQP handshake, from the end of the TCP or TLS handshake to connection.open",
-        |d, _, v| {
-            d.config.session.handshake_timeout = Millis(match v {
+        |d, _, v| assign(&mut d.config.session.handshake_timeout, Millis(match v {
                 "infinity" => u64::from(u32::MAX),
                 _ => value::number(v, 1, u64::from(u32::MAX))?,
-            });
-            Ok(None)
-        },
+            })),
     )
     .live(),
     set(
@@ -77,70 +74,49 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "ms",
         "5000",
         "timeout of the TLS handshake",
-        |d, _, v| {
-            d.config.tls_handshake_timeout_ms = value::number(v, 1, u64::from(u32::MAX))?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.tls_handshake_timeout_ms, value::number(v, 1, u64::from(u32::MAX))?),
     ),
     set(
         "proxy_protocol",
         "switch",
         "false",
         "require a PROXY protocol header (version 1 or 2) on every AMQP connection",
-        |d, _, v| {
-            d.config.proxy_protocol = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.proxy_protocol, value::switch(v)?),
     ),
     set(
         "tcp_listen_options.backlog",
         "count",
         "1024",
         "maximum number of connections waiting to be accepted",
-        |d, _, v| {
-            d.config.socket.backlog = value::number_u16(v)?.clamp(1, i16::MAX.unsigned_abs());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.socket.backlog, value::number_u16(v)?.clamp(1, i16::MAX.unsigned_abs())),
     ),
     set(
         "tcp_listen_options.nodelay",
         "switch",
         "true",
         "disable Nagle's algorithm (`TCP_NODELAY`)",
-        |d, _, v| {
-            d.config.socket.nodelay = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.socket.nodelay, value::switch(v)?),
     ),
     set(
         "tcp_listen_options.keepalive",
         "switch",
         "false",
         "enable TCP keepalives",
-        |d, _, v| {
-            d.config.socket.keepalive = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.socket.keepalive, value::switch(v)?),
     ),
     set(
         "tcp_listen_options.sndbuf",
         "bytes",
         "",
         "size of the socket's send buffer",
-        |d, _, v| {
-            d.config.socket.send_buffer = Some(value::number_u32(v, 1024)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.socket.send_buffer, Some(value::number_u32(v, 1024)?)),
     ),
     set(
         "tcp_listen_options.recbuf",
         "bytes",
         "",
         "size of the socket's receive buffer",
-        |d, _, v| {
-            d.config.socket.receive_buffer = Some(value::number_u32(v, 1024)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.socket.receive_buffer, Some(value::number_u32(v, 1024)?)),
     ),
     ignored("tcp_listen_options", "this socket option is not configurable"),
     ignored("tcp_listen_options.*", CHOSEN_AUTOMATICALLY).named(&[SOCKET_REST]),

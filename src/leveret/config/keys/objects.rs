@@ -1,7 +1,7 @@
 //! Configuration keys for object limits, queue equivalence, redelivery counting and message interceptors.
 
 use super::super::value;
-use super::{ConfigKey, set};
+use super::{ConfigKey, assign, set};
 
 pub(super) static KEYS: &[ConfigKey] = &[
     set(
@@ -9,50 +9,35 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "count, or infinity",
         "infinity",
         "maximum number of channels per node",
-        |d, _, v| {
-            d.config.objects.channels = value::limit(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.objects.channels, value::limit(v)?),
     ),
     set(
         "cluster_queue_limit",
         "count, or infinity",
         "infinity",
         "maximum number of queues in the cluster",
-        |d, _, v| {
-            d.config.objects.queues = value::limit(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.objects.queues, value::limit(v)?),
     ),
     set(
         "cluster_exchange_limit",
         "count, or infinity",
         "infinity",
         "maximum number of exchanges in the cluster, including the predeclared ones",
-        |d, _, v| {
-            d.config.objects.exchanges = value::limit(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.objects.exchanges, value::limit(v)?),
     ),
     set(
         "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration",
         "switch",
         "false",
         "allow an existing quorum queue to be redeclared as a classic queue with the same limits",
-        |d, _, v| {
-            d.config.objects.relaxed_redeclaration = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.objects.relaxed_redeclaration, value::switch(v)?),
     ),
     set(
         "leveret.count_every_return",
         "switch",
         "false",
         "count every requeue of a message towards its delivery limit, as RabbitMQ did before 4.3",
-        |d, _, v| {
-            d.config.queue_defaults.count_every_return = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.queue_defaults.count_every_return, value::switch(v)?),
     ),
     set(
         "message_interceptors.incoming.set_header_timestamp.overwrite",
@@ -60,10 +45,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "",
         "if set, adds the `timestamp` property and the `timestamp_in_ms` header to published messages; `true` also overwrites \
          the publisher's values",
-        |d, _, v| {
-            d.config.session.stamps.received = Some(value::switch(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.session.stamps.received, Some(value::switch(v)?)),
     )
     .live(),
     set(
@@ -71,10 +53,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "switch",
         "",
         "if set, adds the node name to published messages as the `x-routed-by` header; `true` also overwrites the publisher's value",
-        |d, _, v| {
-            d.config.session.stamps.routed_by = Some(value::switch(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.session.stamps.routed_by, Some(value::switch(v)?)),
     )
     .live(),
     set(
@@ -82,10 +61,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "switch",
         "false",
         "add the delivery time to messages as the `x-opt-rabbitmq-sent-time` header",
-        |d, _, v| {
-            d.config.session.stamps.sent = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.session.stamps.sent, value::switch(v)?),
     )
     .live(),
     set(
@@ -103,9 +79,6 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "switch",
         "false",
         "shovels fail on a missing queue instead of declaring it, unless their definition specifies otherwise",
-        |d, _, v| {
-            d.config.shovels_predeclared = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.shovels_predeclared, value::switch(v)?),
     ),
 ];

@@ -2,7 +2,7 @@
 
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Remark, TLS_LISTED, TLS_REST, ignored, refused, set, text};
+use super::{ConfigKey, Remark, TLS_LISTED, TLS_REST, assign, ignored, refused, set, text};
 use leveret_amqp::{AMQPValue, LongString};
 use leveret_trace::CollectorEndpoint;
 
@@ -15,10 +15,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "",
         "definitions to import at every start, before clients can connect; a directory's `.json` files are imported in order. If \
          set, the default user and vhost are not created",
-        |d, _, v| {
-            d.config.definitions = Some(v.into());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.definitions, Some(v.into())),
     ),
     set(
         "definitions.import_backend",
@@ -37,10 +34,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "file or directory",
         "",
         "alias of `load_definitions`",
-        |d, _, v| {
-            d.config.definitions = Some(v.into());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.definitions, Some(v.into())),
     ),
     set(
         "definitions.skip_if_unchanged",
@@ -90,10 +84,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "count",
         "1",
         "number of PBKDF2 iterations that derive the key",
-        |d, _, v| {
-            d.passphrase.iterations = value::number_u32(v, 1)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.passphrase.iterations, value::number_u32(v, 1)?),
     ),
     set(
         "config_entry_decoder.hash",
@@ -101,8 +92,10 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "sha256",
         "hash function of PBKDF2",
         |d, _, v| {
-            d.passphrase.sha512 = value::one_of(v, &["sha256", "sha512"])? == "sha512";
-            Ok(None)
+            assign(
+                &mut d.passphrase.sha512,
+                value::one_of(v, &["sha256", "sha512"])? == "sha512",
+            )
         },
     ),
     set(
@@ -111,8 +104,10 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "aes_128_cbc",
         "cipher of encrypted values",
         |d, _, v| {
-            d.passphrase.long = value::one_of(v, &["aes_128_cbc", "aes_256_cbc"])? == "aes_256_cbc";
-            Ok(None)
+            assign(
+                &mut d.passphrase.long,
+                value::one_of(v, &["aes_128_cbc", "aes_256_cbc"])? == "aes_256_cbc",
+            )
         },
     ),
     set(
@@ -120,10 +115,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "directory",
         "./data",
         "data directory; with the Debian package, the default is `/var/lib/leveret`",
-        |d, _, v| {
-            d.config.data_dir = v.into();
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.data_dir, v.into()),
     ),
     set(
         "leveret.ignore_rabbitmq_data",
@@ -152,8 +144,10 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "64MiB",
         "size of a log segment, 1 MiB to 1 GiB",
         |d, _, v| {
-            d.config.segment_bytes = value::within(value::own_bytes(v), 1 << 20, 1 << 30)?;
-            Ok(None)
+            assign(
+                &mut d.config.segment_bytes,
+                value::within(value::own_bytes(v), 1 << 20, 1 << 30)?,
+            )
         },
     ),
     set(
@@ -162,8 +156,10 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "256MiB",
         "amount of Raft log written between snapshots, at least 1 MiB",
         |d, _, v| {
-            d.config.snapshot_every_bytes = value::within(value::own_bytes(v), 1 << 20, u64::MAX)?;
-            Ok(None)
+            assign(
+                &mut d.config.snapshot_every_bytes,
+                value::within(value::own_bytes(v), 1 << 20, u64::MAX)?,
+            )
         },
     ),
     set(
@@ -172,11 +168,13 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "1GiB",
         "disk space for message traces, at least 1 MiB; the oldest are deleted first. 0 disables tracing",
         |d, _, v| {
-            d.config.trace_bytes_max = match value::own_bytes(v) {
-                Ok(0) => 0,
-                read => value::within(read, 1 << 20, u64::MAX)?,
-            };
-            Ok(None)
+            assign(
+                &mut d.config.trace_bytes_max,
+                match value::own_bytes(v) {
+                    Ok(0) => 0,
+                    read => value::within(read, 1 << 20, u64::MAX)?,
+                },
+            )
         },
     ),
     set(
@@ -185,8 +183,10 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "7d",
         "retention of message traces, at least one minute",
         |d, _, v| {
-            d.config.trace_age_max_ms = value::duration_ms(v, 60_000)?;
-            Ok(None)
+            assign(
+                &mut d.config.trace_age_max_ms,
+                value::duration_ms(v, 60_000)?,
+            )
         },
     ),
     set(
@@ -195,8 +195,10 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "",
         "OpenTelemetry collector that receives spans of traced messages, such as `http://collector:4318`; `https` enables TLS",
         |d, _, v| {
-            d.otlp.endpoint = Some(CollectorEndpoint::parse(v).map_err(|error| error.to_string())?);
-            Ok(None)
+            assign(
+                &mut d.otlp.endpoint,
+                Some(CollectorEndpoint::parse(v).map_err(|error| error.to_string())?),
+            )
         },
     ),
     set(
@@ -214,40 +216,28 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "file",
         "",
         "CA certificates that verify an `https` collector, instead of those that the system trusts",
-        |d, _, v| {
-            d.otlp.tls.authorities = Some(v.into());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.otlp.tls.authorities, Some(v.into())),
     ),
     set(
         "leveret.otlp.ssl.certfile",
         "file",
         "",
         "client certificate for an `https` collector",
-        |d, _, v| {
-            d.otlp.tls.certificate = Some(v.into());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.otlp.tls.certificate, Some(v.into())),
     ),
     set(
         "leveret.otlp.ssl.keyfile",
         "file",
         "",
         "private key of the client certificate",
-        |d, _, v| {
-            d.otlp.tls.key = Some(v.into());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.otlp.tls.key, Some(v.into())),
     ),
     set(
         "leveret.otlp.ssl.password",
         "text",
         "",
         "password of an encrypted private key",
-        |d, _, v| {
-            d.otlp.tls.password = Some(v.into());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.otlp.tls.password, Some(v.into())),
     ),
 ];
 

@@ -2,7 +2,7 @@
 
 use super::http::{ip, set_address};
 use super::network::HTTP as H;
-use super::{ConfigKey, set, text};
+use super::{ConfigKey, assign, set, text};
 use crate::config::value;
 use leveret_pubsub::push::{is_sender, is_smtp_url};
 
@@ -12,20 +12,14 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "port",
         "9324, if it is free",
         "port of the SQS, SNS and CMQ endpoint; if it is set and in use, the node does not start",
-        |d, _, v| {
-            d.web[H].plain.0 = Some(value::number_u16(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[H].plain.0, Some(value::number_u16(v)?)),
     ),
     set(
         "leveret.http.tcp.ip",
         "ip",
         ":: for every address",
         "IP address of that listener",
-        |d, _, v| {
-            d.web[H].plain.1 = Some(ip(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[H].plain.1, Some(ip(v)?)),
     ),
     set(
         "leveret.http.tcp.listener",
@@ -45,20 +39,14 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "port",
         "9325",
         "port of the TLS listener, which is enabled if any of its TLS keys is set",
-        |d, _, v| {
-            d.web[H].tls.0 = Some(value::number_u16(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[H].tls.0, Some(value::number_u16(v)?)),
     ),
     set(
         "leveret.http.ssl.ip",
         "ip",
         "::",
         "IP address of that listener",
-        |d, _, v| {
-            d.web[H].tls.1 = Some(ip(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.web[H].tls.1, Some(ip(v)?)),
     ),
     set(
         "leveret.http.region",
@@ -108,10 +96,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "switch",
         "false",
         "refuse `PurgeQueue` for 60 s after this node last purged the queue, as Amazon SQS does",
-        |d, _, v| {
-            d.config.queues_http.strict_purge = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.queues_http.strict_purge, value::switch(v)?),
     ),
     set(
         "leveret.http.push.listed",
@@ -132,20 +117,14 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "switch",
         "false",
         "push only to the listed destinations, not to other public addresses",
-        |d, _, v| {
-            d.config.push.only_listed = value::switch(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.push.only_listed, value::switch(v)?),
     ),
     set(
         "leveret.http.push.cacertfile",
         "file",
         "",
         "CA certificates (PEM) for `https` endpoints, in addition to those that the host trusts",
-        |d, _, v| {
-            d.config.push_authorities = Some(v.into());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.push_authorities, Some(v.into())),
     ),
     set(
         "leveret.smtp.url",

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{ConfigKey, set};
+use super::{ConfigKey, assign, set};
 use crate::config::value;
 use leveret_bucket::{BucketEncryption, ProxyUrl, is_plain_url};
 
@@ -31,40 +31,28 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "path",
         "",
         "the directory in the bucket",
-        |d, _, v| {
-            d.bucket.settings.prefix = v.to_owned();
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.bucket.settings.prefix, v.to_owned()),
     ),
     set(
         "leveret.tier.endpoint",
         "URL",
         "",
         "the S3 server, unless it is Amazon's",
-        |d, _, v| {
-            d.bucket.settings.endpoint = Some(v.to_owned());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.bucket.settings.endpoint, Some(v.to_owned())),
     ),
     set(
         "leveret.tier.region",
         "name",
         "",
         "the bucket's region; by default `AWS_REGION`, or else us-east-1",
-        |d, _, v| {
-            d.bucket.settings.region = v.to_owned();
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.bucket.settings.region, v.to_owned()),
     ),
     set(
         "leveret.tier.path_style",
         "true or false",
         "",
         "whether requests name the bucket in the path, and not in the host; by default they do if an endpoint is set",
-        |d, _, v| {
-            d.bucket.settings.path_style = Some(value::switch(v)?);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.bucket.settings.path_style, Some(value::switch(v)?)),
     ),
     set(
         "leveret.tier.credentials",
@@ -106,10 +94,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "text",
         "",
         "the access key; by default `AWS_ACCESS_KEY_ID`",
-        |d, _, v| {
-            d.bucket.key_id = Some(v.to_owned());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.bucket.key_id, Some(v.to_owned())),
     )
     .live(),
     set(
@@ -117,10 +102,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "text",
         "",
         "its secret; by default `AWS_SECRET_ACCESS_KEY`",
-        |d, _, v| {
-            d.bucket.secret = Some(v.to_owned());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.bucket.secret, Some(v.to_owned())),
     )
     .live(),
     set(
@@ -128,10 +110,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "path",
         "",
         "the CA certificates for the endpoint; by default those that the host trusts",
-        |d, _, v| {
-            d.bucket.settings.authorities = Some(v.into());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.bucket.settings.authorities, Some(v.into())),
     ),
     set(
         "leveret.tier.encryption",
@@ -153,10 +132,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "text",
         "",
         "the KMS key for that encryption",
-        |d, _, v| {
-            d.bucket.kms_key = Some(v.to_owned());
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.bucket.kms_key, Some(v.to_owned())),
     ),
     set(
         "leveret.tier.after",
@@ -164,8 +140,10 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "3600",
         "age from which messages are uploaded",
         |d, _, v| {
-            d.config.tier.after = Duration::from_secs(value::number(v, 0, SECONDS_MAX)?);
-            Ok(None)
+            assign(
+                &mut d.config.tier.after,
+                Duration::from_secs(value::number(v, 0, SECONDS_MAX)?),
+            )
         },
     ),
     set(
@@ -174,8 +152,10 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "60",
         "share of a member's disk above which a broker set uploads messages of any age",
         |d, _, v| {
-            d.config.tier.disk_use = value::number(v.trim_end_matches('%'), 0, 100)? as u8;
-            Ok(None)
+            assign(
+                &mut d.config.tier.disk_use,
+                value::number(v.trim_end_matches('%'), 0, 100)? as u8,
+            )
         },
     ),
     set(
@@ -184,12 +164,14 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "256MiB",
         "the most memory for messages that the node has fetched, at least 16 MiB; the memory budget may lower it",
         |d, _, v| {
-            d.config.tier.cache_bytes = value::within(
-                value::own_bytes(v),
-                leveret_control::TierOptions::CACHE_BYTES_MIN,
-                u64::MAX,
-            )?;
-            Ok(None)
+            assign(
+                &mut d.config.tier.cache_bytes,
+                value::within(
+                    value::own_bytes(v),
+                    leveret_control::TierOptions::CACHE_BYTES_MIN,
+                    u64::MAX,
+                )?,
+            )
         },
     ),
     set(
@@ -198,8 +180,10 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "100MiB",
         "amount per second that the node uploads or recalls, at least 256 KiB",
         |d, _, v| {
-            d.config.tier.upload_rate = value::within(value::own_bytes(v), 1 << 18, u64::MAX)?;
-            Ok(None)
+            assign(
+                &mut d.config.tier.upload_rate,
+                value::within(value::own_bytes(v), 1 << 18, u64::MAX)?,
+            )
         },
     ),
     set(
@@ -208,8 +192,10 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "86400",
         "time for which an unused object stays in the bucket, at least 24",
         |d, _, v| {
-            d.config.tier.delete_after = Duration::from_secs(value::number(v, 24, SECONDS_MAX)?);
-            Ok(None)
+            assign(
+                &mut d.config.tier.delete_after,
+                Duration::from_secs(value::number(v, 24, SECONDS_MAX)?),
+            )
         },
     ),
     set(
@@ -218,8 +204,10 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "100000",
         "unused objects that a broker set cannot delete, above which it stops uploading",
         |d, _, v| {
-            d.config.tier.unused_limit = value::number(v, 0, 10_000_000)? as usize;
-            Ok(None)
+            assign(
+                &mut d.config.tier.unused_limit,
+                value::number(v, 0, 10_000_000)? as usize,
+            )
         },
     ),
 ];

@@ -3,7 +3,7 @@
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
 use super::defaults::regex;
-use super::{ConfigKey, Remark, ignored, set, text};
+use super::{ConfigKey, Remark, assign, ignored, set, text};
 use leveret_net::tls::{AlternativeName, NameFrom};
 use leveret_topology::Hashing;
 
@@ -135,10 +135,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "dns, ip, email, uri, other_name",
         "dns",
         "type of subject alternative name to use",
-        |d, _, v| {
-            d.name_from.1 = alternative_name(v)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.name_from.1, alternative_name(v)?),
     )
     .live(),
     set(
@@ -146,10 +143,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "count",
         "0",
         "index of the name to use, if there are several of that type",
-        |d, _, v| {
-            d.name_from.2 = value::number_u16(v)?.into();
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.name_from.2, value::number_u16(v)?.into()),
     )
     .live(),
     ignored(
@@ -190,10 +184,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "bytes",
         "1",
         "minimum password length, for min_password_length",
-        |d, _, v| {
-            d.validator.1 = value::number(v, 1, 65_535)?;
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.validator.1, value::number(v, 1, 65_535)?),
     ),
     set(
         "credential_validator.regexp",
