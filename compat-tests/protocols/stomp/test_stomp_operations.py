@@ -136,6 +136,13 @@ def test_a_half_read_message_is_finished_during_a_memory_alarm_but_the_next_one_
     assert sender.expect("RECEIPT")["receipt-id"] == "second"
 
 
+def test_a_client_that_falls_silent_within_a_message_is_closed_during_a_memory_alarm(own, queue):
+    sender = own.connect({"heart-beat": "3000,0"})
+    sender.stream.write(encode("SEND", {"destination": queue}, b"x" * 300_000)[:200_000])
+    ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1")
+    assert sender.remaining() == []
+
+
 def test_a_trace_follows_a_message_from_send_to_acknowledgement(leveret_stomp, name, queue):
     leveret_stomp.node.api("PUT", f"policies/%2F/{name}", {"pattern": f"^{name}$", "definition": {"trace": True}})
     client = leveret_stomp.connect().subscribe(queue, {"id": "a", "ack": "client"})
