@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use self::damping::Damping;
 use self::planner::{QUEUES_PER_STEP, Remedy, Step, accepts_returns};
-use self::view::{QueueView, SetView, View};
+use self::view::{PlacedQueue, SetView, View};
 use crate::load::history::{LoadHistory, SetAverage};
 use crate::moves::Mover;
 use crate::moves::StoredMessages;
@@ -232,7 +232,7 @@ impl Balancer {
         &self,
         topology: &Topology,
         record: &QueueRecord,
-    ) -> Option<(QueueId, QueueView)> {
+    ) -> Option<(QueueId, PlacedQueue)> {
         if topology.scheduling().is_pinned(record.id)
             || record.is_switching()
             || topology.transfers().get(record.id).is_some()
@@ -246,7 +246,7 @@ impl Balancer {
         );
         let active: Vec<SetId> = record.active_sets().collect();
         let min_parts = QueueRecord::requested_parts(&record.arguments);
-        let queue = QueueView {
+        let queue = PlacedQueue {
             draining: record.sets().filter(|set| !active.contains(set)).collect(),
             movable: rules.movable(),
             min_parts,

@@ -1,11 +1,11 @@
 //! The RabbitMQ-compatible management HTTP API: `/api/…` on port 15672.
 //!
-//! rabbitmqadmin, Terraform, dashboards and health probes work unchanged. [`routes`](web::routes) is a single table of paths, methods, required
-//! permissions and handlers, and each resource has its own file of handlers. Paths are split before they are decoded, so `%2F` stays within
-//! its segment.
+//! rabbitmqadmin, Terraform, dashboards and health probes work unchanged. [`routes`] is a single table of paths, methods,
+//! required permissions and handlers, and each resource has its own file of handlers. Paths are split before they are decoded, so `%2F`
+//! stays within its segment.
 //!
 //! A malformed request gets a 4xx response, and bodies are limited to [`ApiOptions::body_bytes_max`]. Changes go through the topology, as
-//! they do for AMQP clients. [`peers`](node::peers) requests data from other nodes. TLS is handled by the listener.
+//! they do for AMQP clients. [`peers`] requests data from other nodes. TLS is handled by the listener.
 
 mod access;
 mod client;

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use tokio::time::Instant;
 
 use super::damping::Damping;
-use super::view::{Bottleneck, QueueView, SetView, View};
+use super::view::{Bottleneck, PlacedQueue, SetView, View};
 use crate::rules::{DISK_ALARM, DISK_FULL, has_room_at_home};
 use leveret_base::{QueueId, SetId};
 use leveret_replication::load_report::QueueLoad;
@@ -117,7 +117,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns a queue that is active in `set`, unless it is paused or part of another step.
-    fn queue(&self, id: QueueId, set: SetId) -> Option<&'a QueueView> {
+    fn queue(&self, id: QueueId, set: SetId) -> Option<&'a PlacedQueue> {
         let queue = self.view.queues.get(&id)?;
         let is_free = !self.damping.is_paused(id, self.now)
             && !queue.active.iter().any(|set| self.busy.contains(set));
@@ -188,7 +188,7 @@ impl<'a> Planner<'a> {
         ids: &[QueueId],
         from: &SetView,
         to: &SetView,
-        suits: impl Fn(&QueueView) -> bool,
+        suits: impl Fn(&PlacedQueue) -> bool,
     ) -> Option<Vec<(QueueId, Vec<SetId>)>> {
         let change = |id: &QueueId| {
             let queue = self.queue(*id, from.id)?;
@@ -214,7 +214,7 @@ impl<'a> Planner<'a> {
             .collect();
         targets.sort_by_key(|set| (set.is_spare, set.queue_count));
         targets.into_iter().find_map(|to| {
-            let suits = |queue: &QueueView| {
+            let suits = |queue: &PlacedQueue| {
                 queue.home_zone.is_some()
                     && queue.is_at_home_in(to)
                     && (!to.is_spare || queue.active.len() > 1)
@@ -385,7 +385,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Removes one partition of a queue that has more than it may have, or more than it needs.
-    fn gather(&self, id: QueueId, queue: &QueueView) -> Option<Step> {
+    fn gather(&self, id: QueueId, queue: &PlacedQueue) -> Option<Step> {
         let parts = queue.active.len();
         if parts <= queue.min_parts.max(1)
             || !queue.draining.is_empty()

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::damping::Damping;
 use super::planner::{Remedy, Step, plan};
-use super::view::{QueueView, SetView, View};
+use super::view::{PlacedQueue, SetView, View};
 use crate::load::history::LoadHistory;
 use crate::rules::DISK_ALARM;
 use crate::rules::Movable;
@@ -23,7 +23,7 @@ struct Model {
     now: Instant,
     disks: BTreeMap<SetId, u8>,
     /// Each queue with the points of utilisation that it causes.
-    queues: BTreeMap<QueueId, (u64, QueueView)>,
+    queues: BTreeMap<QueueId, (u64, PlacedQueue)>,
     history: LoadHistory,
     damping: Damping,
     /// Whether steps fail.
@@ -51,7 +51,7 @@ impl Model {
 
     fn add(&mut self, set: u32, load: u64, movable: Movable, max_parts: usize) -> QueueId {
         let id = QueueId(self.queues.len() as u64 + 1);
-        let queue = QueueView {
+        let queue = PlacedQueue {
             active: vec![SetId(set)],
             draining: Vec::new(),
             movable,

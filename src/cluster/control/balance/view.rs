@@ -48,7 +48,7 @@ pub struct SetView {
 
 /// A queue that the controller may place.
 #[derive(Clone, Debug)]
-pub struct QueueView {
+pub struct PlacedQueue {
     pub active: Vec<SetId>,
     pub draining: Vec<SetId>,
     pub movable: Movable,
@@ -65,7 +65,7 @@ pub struct View {
     pub sets: Vec<SetView>,
     pub nodes: BTreeMap<NodeId, Utilisation>,
     /// The busiest queues, the residents, the guests and the spread queues, except those that an operator has placed.
-    pub queues: BTreeMap<QueueId, QueueView>,
+    pub queues: BTreeMap<QueueId, PlacedQueue>,
     /// Whether the reports are complete enough for decisions by load. Decisions by disk space do not need them all.
     pub knows_load: bool,
 }
@@ -80,7 +80,7 @@ impl SetView {
     }
 }
 
-impl QueueView {
+impl PlacedQueue {
     pub fn has_part_in(&self, set: SetId) -> bool {
         self.active.contains(&set) || self.draining.contains(&set)
     }
@@ -174,14 +174,14 @@ impl View {
     }
 
     /// Returns the utilisation that a queue causes in all its active sets together.
-    pub fn total_share(&self, id: QueueId, queue: &QueueView, of: Bottleneck) -> u64 {
+    pub fn total_share(&self, id: QueueId, queue: &PlacedQueue, of: Bottleneck) -> u64 {
         let sets = queue.active.iter().filter_map(|set| self.set(*set));
         sets.filter_map(|set| Some(self.share(set, set.load_of(id)?.rate, of)))
             .sum()
     }
 
     /// Like [`Self::total_share`], for the resource that the queue uses most.
-    pub fn largest_share(&self, id: QueueId, queue: &QueueView) -> u64 {
+    pub fn largest_share(&self, id: QueueId, queue: &PlacedQueue) -> u64 {
         Bottleneck::ALL
             .into_iter()
             .map(|of| self.total_share(id, queue, of))
@@ -190,7 +190,7 @@ impl View {
 
     /// Returns the spread queues whose load is low enough for gathering.
     pub fn cool_queues(&self) -> BTreeSet<QueueId> {
-        let is_cool = |id, queue: &QueueView| {
+        let is_cool = |id, queue: &PlacedQueue| {
             queue.active.len() > queue.min_parts && self.largest_share(id, queue) < COOL
         };
         let cool = self

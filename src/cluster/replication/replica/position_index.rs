@@ -130,7 +130,8 @@ impl PositionIndex {
         (!has_failed).then_some(Self { file, parts })
     }
 
-    /// Like [`leveret_queue::set::LiveMessages::live_positions`], for entries that are not tiered. Returns `None` if the file cannot be read.
+    /// Like [`leveret_queue::set::LiveMessages::live_positions`], for entries that are not tiered. Returns `None` if the file cannot be
+    /// read.
     pub fn live_runs(&self, first: u64, last: u64) -> Option<Vec<LiveRun>> {
         let from = self.parts.partition_point(|part| part.first <= first) - 1;
         let mut found = FoundRuns::default();

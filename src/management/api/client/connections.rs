@@ -1,4 +1,5 @@
-//! Lists, shows, closes and blocks connections, singly or in bulk. Connections on other nodes are reached through [`crate::api::node::peers`].
+//! Lists, shows, closes and blocks connections, singly or in bulk. Connections on other nodes are reached through
+//! [`crate::api::node::peers`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
