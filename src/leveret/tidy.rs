@@ -173,11 +173,10 @@ fn crates_depend_only_on_their_own_directory_and_lower_layers() {
 }
 
 #[test]
-fn only_the_legacy_modules_and_encodings_of_the_state_machines_name_a_feature_level() {
-    const ENCODINGS: [&str; 2] = ["/snapshot.rs", "/codec.rs"];
+fn only_the_legacy_modules_rules_and_encodings_of_the_state_machines_name_a_feature_level() {
+    const FILES: [&str; 3] = ["/snapshot.rs", "/codec.rs", "/set/model/rules.rs"];
     for (name, text) in sources() {
-        let is_exempt =
-            name.contains("/legacy/") || ENCODINGS.iter().any(|file| name.ends_with(file));
+        let is_exempt = name.contains("/legacy/") || FILES.iter().any(|file| name.ends_with(file));
         let is_exempt =
             (is_exempt && name.starts_with("state/")) || name == "foundation/base/level.rs";
         if !is_test(&name) && !is_exempt {

@@ -7,11 +7,11 @@ pub(super) mod delivery_limits;
 mod effect;
 mod forward;
 pub(super) mod keys;
-pub(super) mod legacy;
 mod mqtt;
 pub(super) mod part;
 mod pause;
 mod publish;
+pub(super) mod rules;
 mod sources;
 mod totals;
 mod transaction;
@@ -39,7 +39,6 @@ pub use self::forward::{
     ForwardReport, ForwardResult, Forwarding, OutgoingBatch, OutgoingList, TargetLists, TargetName,
 };
 pub use self::keys::{KeyChange, KeyMode, KeyRole, MessageKey};
-pub(crate) use self::legacy::{OldRule, Rules};
 pub use self::mqtt::{
     MqttAction, MqttConnect, MqttDisconnect, MqttDutyId, MqttDutyKind, MqttMessage, MqttRetain,
     MqttSessionRecord, MqttWill, OwnerNode, RetainedLimits, RetainedWriter,
@@ -47,6 +46,7 @@ pub use self::mqtt::{
 pub use self::part::{ConsumerChannel, PartChange, PartStatus, PartSurvey, partition_of_group};
 pub use self::pause::PauseState;
 pub use self::publish::PublishOptions;
+pub(crate) use self::rules::{OldRule, Rules};
 pub use self::sources::{
     FinishedSources, ForwardedPublish, KnownSources, SourceProgress, UnfinishedSources, WhenFull,
     queue_of_source,

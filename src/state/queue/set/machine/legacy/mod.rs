@@ -1,4 +1,4 @@
-//! The commands and the changes of state that only [earlier feature levels](crate::set::model::legacy) need.
+//! The commands and the changes of state that only [earlier feature levels](crate::set::model::rules) need.
 
 pub(in crate::set) mod commands;
 pub(in crate::set) mod read_ahead;
