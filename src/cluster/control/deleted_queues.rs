@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::sets::Cluster;
 use leveret_base::{Limit, QueueId, SetId};
 use leveret_replication::set_handle::SetHandle;
-use leveret_topology::TopologyCommand;
+use leveret_topology::{Topology, TopologyCommand};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A set that does not respond within this time is checked again later, so that it does not hold up the others.
@@ -18,7 +18,9 @@ pub(super) const QUEUES_PER_COMMAND_MAX: Limit<usize> = Limit::new(4096, 1);
 
 /// Runs until the node stops.
 pub async fn run(cluster: Arc<Cluster>) {
+    let has_any = |topology: &Topology| topology.deleted_queues().has_any();
     loop {
+        cluster.topology().until(has_any).await;
         tokio::time::sleep(CHECK_INTERVAL).await;
         for (set, handle) in cluster.sets() {
             let is_leader = handle.group().is_some_and(|group| group.is_leader());

@@ -1,4 +1,7 @@
 //! Paces the background work that only the topology's leader does. Such a task sleeps on every other node, and while nothing changes.
+//!
+//! A task runs at a fixed interval only while it waits for a deadline, or if it watches something that signals no change: a disk, a
+//! bucket, a peer's silence, or a difference between two state machines.
 
 use std::time::Duration;
 

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::leading::{LeaderRounds, NextRound};
 use crate::membership::formation::is_initial_formation;
 use crate::options::UpgradeOptions;
 use crate::sets::Cluster;
@@ -37,14 +38,30 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 pub async fn run(levels: Arc<FeatureLevels>) {
     let cluster = &levels.cluster;
     let supported = cluster.options().upgrades.supported;
-    loop {
-        let level = cluster.topology().read(|topology| topology.level());
-        if level < supported && cluster.topology_group().is_leader() {
-            levels.raise_if_supported(level).await;
+    let raise_topology = async {
+        let mut rounds = LeaderRounds::new(cluster, Duration::ZERO);
+        loop {
+            rounds.wait_for(NextRound::After(CHECK_INTERVAL)).await;
+            match cluster.topology().read(|topology| topology.level()) {
+                level if level < supported => levels.raise_if_supported(level).await,
+                _ => return,
+            }
         }
-        levels.raise_sets();
-        tokio::time::sleep(CHECK_INTERVAL).await;
-    }
+    };
+    // A set that this node opens later gets the level from its pipe.
+    let raise_sets = async {
+        loop {
+            let level = cluster.topology().read(|topology| topology.level());
+            while levels.raise_sets() {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+            cluster
+                .topology()
+                .until(|topology| topology.level() != level)
+                .await;
+        }
+    };
+    tokio::join!(raise_topology, raise_sets);
 }
 
 /// Returns the time in a note for this level, unless the node has `registered` a start that did not write it.
@@ -263,17 +280,20 @@ impl FeatureLevels {
         least.ok_or(LevelError::NoMembers)
     }
 
-    /// Raises the sets that this node leads to the topology's feature level.
-    fn raise_sets(&self) {
+    /// Raises the sets that this node leads to the topology's level. Returns whether any of its replicas was below that.
+    fn raise_sets(&self) -> bool {
         let level = self.cluster.topology().read(|topology| topology.level());
+        let mut does_any_lag = false;
         for (_, handle) in self.cluster.sets() {
+            let lags = self.cluster.membership().set_level_lags(handle);
             // The local set has no group.
-            let leads = handle.group().is_none_or(|group| group.is_leader());
-            if leads && self.cluster.membership().set_level_lags(handle) {
+            if lags && handle.group().is_none_or(|group| group.is_leader()) {
                 handle.push(&Command::EnableLevel { level });
                 handle.kick();
             }
+            does_any_lag |= lags;
         }
+        does_any_lag
     }
 }
 

@@ -83,6 +83,12 @@ pub async fn run(mover: Arc<Mover>) {
         loop {
             mover.retire_drained(&mut drains).await;
             tokio::time::sleep(CHECK_INTERVAL).await;
+            if drains.is_empty() {
+                let topology = mover.cluster.topology();
+                topology
+                    .until(|topology| topology.queue_table().draining().next().is_some())
+                    .await;
+            }
         }
     };
     tokio::join!(

@@ -21,6 +21,7 @@ use leveret_topology::{
 };
 
 use crate::controller::Controller;
+use crate::leading::{LeaderRounds, NextRound};
 use crate::sets::Cluster;
 use leveret_queue::set::{Command, Reply};
 
@@ -116,12 +117,20 @@ async fn has_forwarded_all(cluster: &Cluster, set: SetId) -> bool {
 pub async fn run(controller: Arc<Controller>) {
     let cluster = &controller.cluster;
     let mut waiting = Waiting::default();
+    let (mut rounds, mut next) = (
+        LeaderRounds::new(cluster, CHECK_INTERVAL),
+        NextRound::OnChange,
+    );
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        let Some((sets, keep)) = controller.set_usage() else {
+        let (is_new_leader, usage) = (rounds.wait_for(next).await, controller.set_usage());
+        if is_new_leader || usage.is_none() {
             waiting = Waiting::default();
-            continue;
-        };
+        }
+        next = NextRound::OnChangeOr(CHECK_INTERVAL);
+        let Some((sets, keep)) = usage else { continue };
+        if sets.len() <= keep && !sets.iter().any(|set| set.is_retiring) {
+            next = NextRound::OnChange;
+        }
         let delay = cluster.options().timeouts.replicas;
         for request in plan(&sets, keep, &mut waiting, Instant::now(), delay) {
             if request.step == RetirementStep::Remove

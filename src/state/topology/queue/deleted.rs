@@ -38,6 +38,12 @@ impl DeletedQueues {
         self.by_set.range(range).map(|((_, queue), _)| *queue)
     }
 
+    /// Returns whether any set may have something left of a deleted queue.
+    #[must_use]
+    pub fn has_any(&self) -> bool {
+        !self.by_set.is_empty()
+    }
+
     /// Records that `set` has nothing left of these queues.
     pub(crate) fn forget(&mut self, set: SetId, queues: &[QueueId]) {
         for queue in queues {
