@@ -13,7 +13,7 @@ use std::time::Duration;
 use leveret_topology::{NodeProfile, NodeRole, SetRecord};
 
 use super::ANY;
-use super::keys::{ConfigKey, assign, ignored, set};
+use super::keys::{ConfigKey, assign, ignored, set, switch};
 use super::value::{self, Expected};
 use kubernetes::KubernetesDraft;
 
@@ -221,12 +221,11 @@ pub(super) static KEYS: &[ConfigKey] = &[
             Ok(None)
         },
     ),
-    set(
+    switch(
         "prevent_startup_if_node_was_reset",
-        "switch",
         "false",
         "refuse to start if the node has kept its identity but lost its data; as in RabbitMQ, an empty directory counts as a new node",
-        |d, _, v| super::keys::store(&mut d.cluster.config.refuses_lost_data, value::switch(v)),
+        |d| &mut d.cluster.config.refuses_lost_data,
     ),
     set(
         "leveret.cluster.feature_level",

@@ -278,7 +278,7 @@ fn assign(
             }
         };
         match row.effect {
-            Effect::Set(f) => match f(draft, &name, &value) {
+            Effect::Set(setter) => match setter.apply(draft, &name, &value) {
                 Ok(None) => {}
                 Ok(Some(why)) if why == keys::FIXED_LINK_TLS => {
                     problems.extend(ignore(place, key, why))

@@ -9,7 +9,7 @@ use ::http::{HeaderName, HeaderValue};
 
 use super::super::value::{self, Expected};
 use super::network::{MANAGEMENT as M, PROMETHEUS as P};
-use super::{ConfigKey, HTTP_SERVER, Remark, assign, ignored, set};
+use super::{ConfigKey, HTTP_SERVER, Remark, assign, ignored, port, set, switch};
 use crate::config::ANY;
 use crate::config::draft::ConfigDraft;
 
@@ -93,12 +93,11 @@ pub(super) static TIME_LIMITS: &[ConfigKey] = &[
 ];
 
 pub(super) static MANAGEMENT: &[ConfigKey] = &[
-    set(
+    port(
         "management.tcp.port",
-        "port",
         "15672",
         "port of the HTTP API",
-        |d, _, v| assign(&mut d.web[M].plain.0, Some(value::number_u16(v)?)),
+        |d| &mut d.web[M].plain.0,
     ),
     set(
         "management.tcp.ip",
@@ -107,12 +106,11 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "IP address of that listener; `::` is all interfaces, including IPv4",
         |d, _, v| assign(&mut d.web[M].plain.1, Some(ip(v)?)),
     ),
-    set(
+    port(
         "management.listener.port",
-        "port",
         "15672",
         "an older name of `management.tcp.port`",
-        |d, _, v| assign(&mut d.web[M].plain.0, Some(value::number_u16(v)?)),
+        |d| &mut d.web[M].plain.0,
     ),
     set(
         "management.listener.ip",
@@ -121,19 +119,17 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "an older name of `management.tcp.ip`",
         |d, _, v| assign(&mut d.web[M].plain.1, Some(ip(v)?)),
     ),
-    set(
+    switch(
         "management.listener.ssl",
-        "switch",
         "false",
         "whether the `management.listener` listener uses TLS",
-        |d, _, v| assign(&mut d.web[M].plain_is_tls, value::switch(v)?),
+        |d| &mut d.web[M].plain_is_tls,
     ),
-    set(
+    port(
         "management.ssl.port",
-        "port",
         "15671",
         "port of the HTTP API with TLS, which is enabled if any of its TLS keys is set",
-        |d, _, v| assign(&mut d.web[M].tls.0, Some(value::number_u16(v)?)),
+        |d| &mut d.web[M].tls.0,
     ),
     set(
         "management.ssl.ip",
@@ -235,38 +231,29 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
             ),
         },
     ),
-    set(
+    switch(
         "management.disable_basic_auth",
-        "switch",
         "false",
         "disable HTTP Basic authentication; only bearer tokens and unauthenticated checks remain",
-        |d, _, v| assign(&mut d.config.api.front.without_basic, value::switch(v)?),
+        |d| &mut d.config.api.front.without_basic,
     ),
-    set(
+    switch(
         "management.disable_stats",
-        "switch",
         "false",
         "treat list requests as if they had `disable_stats=true`",
-        |d, _, v| assign(&mut d.config.api.front.without_stats, value::switch(v)?),
+        |d| &mut d.config.api.front.without_stats,
     ),
-    set(
+    switch(
         "management.enable_queue_totals",
-        "switch",
         "false",
         "treat queue list requests as if they had `enable_queue_totals=true`",
-        |d, _, v| assign(&mut d.config.api.front.queue_totals, value::switch(v)?),
+        |d| &mut d.config.api.front.queue_totals,
     ),
-    set(
+    switch(
         "management.restrictions.operator_policy_changes.disabled",
-        "switch",
         "false",
         "make operator policies read-only (changes get status 405)",
-        |d, _, v| {
-            assign(
-                &mut d.config.api.front.operator_policies_fixed,
-                value::switch(v)?,
-            )
-        },
+        |d| &mut d.config.api.front.operator_policies_fixed,
     ),
     set(
         "management.load_definitions",
@@ -278,13 +265,9 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
 ];
 
 pub(super) static PROMETHEUS: &[ConfigKey] = &[
-    set(
-        "prometheus.tcp.port",
-        "port",
-        "15692",
-        "port of the metrics",
-        |d, _, v| assign(&mut d.web[P].plain.0, Some(value::number_u16(v)?)),
-    ),
+    port("prometheus.tcp.port", "15692", "port of the metrics", |d| {
+        &mut d.web[P].plain.0
+    }),
     set(
         "prometheus.tcp.ip",
         "ip",
@@ -292,12 +275,11 @@ pub(super) static PROMETHEUS: &[ConfigKey] = &[
         "IP address of that listener",
         |d, _, v| assign(&mut d.web[P].plain.1, Some(ip(v)?)),
     ),
-    set(
+    port(
         "prometheus.ssl.port",
-        "port",
         "15691",
         "port of the metrics with TLS, which is enabled if any of its TLS keys is set",
-        |d, _, v| assign(&mut d.web[P].tls.0, Some(value::number_u16(v)?)),
+        |d| &mut d.web[P].tls.0,
     ),
     set(
         "prometheus.ssl.ip",
@@ -306,17 +288,11 @@ pub(super) static PROMETHEUS: &[ConfigKey] = &[
         "IP address of that listener",
         |d, _, v| assign(&mut d.web[P].tls.1, Some(ip(v)?)),
     ),
-    set(
+    switch(
         "prometheus.return_per_object_metrics",
-        "switch",
         "false",
         "whether `/metrics` has a line per queue, channel and connection, as `/metrics/per-object`",
-        |d, _, v| {
-            assign(
-                &mut d.config.prometheus_options.per_object,
-                value::switch(v)?,
-            )
-        },
+        |d| &mut d.config.prometheus_options.per_object,
     ),
     set(
         "prometheus.path",
@@ -325,17 +301,11 @@ pub(super) static PROMETHEUS: &[ConfigKey] = &[
         "path of the aggregated metrics; `per-object`, `detailed`, `memory-breakdown` are below it",
         |d, _, v| assign(&mut d.config.prometheus_options.path, path(v)?),
     ),
-    set(
+    switch(
         "prometheus.authentication.enabled",
-        "switch",
         "false",
         "only users with the tag `monitoring` may read metrics, by HTTP Basic",
-        |d, _, v| {
-            assign(
-                &mut d.config.prometheus_options.authenticated,
-                value::switch(v)?,
-            )
-        },
+        |d| &mut d.config.prometheus_options.authenticated,
     ),
     set(
         "prometheus.tcp.listener",

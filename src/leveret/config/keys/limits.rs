@@ -3,7 +3,7 @@
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
 use super::super::{Threshold, keys};
-use super::{ConfigKey, assign, ignored, set};
+use super::{ConfigKey, assign, ignored, set, switch};
 use keys::Remark;
 use leveret_base::Millis;
 use leveret_topology::UNLIMITED_LEASE;
@@ -115,12 +115,11 @@ pub(super) static KEYS: &[ConfigKey] = &[
             Ok(None)
         },
     ),
-    set(
+    switch(
         "leveret.silent_consumer_timeout",
-        "switch",
         "false",
         "let `consumer_timeout` requeue the messages of every queue type without notifying the consumer",
-        |d, _, v| assign(&mut d.config.queue_defaults.silent_consumer_timeout, value::switch(v)?),
+        |d| &mut d.config.queue_defaults.silent_consumer_timeout,
     ),
     set(
         "consumer_disconnected_timeout",

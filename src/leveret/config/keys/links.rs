@@ -94,7 +94,7 @@ fn amqp10_option(d: &mut ConfigDraft, option: &str, value: &str) -> Result<Remar
     match crate::config::lookup::find(&format!("amqp_client.ssl_options.{option}"))
         .map(|(row, name)| (row.effect, name))
     {
-        Some((Effect::Set(set), name)) => {
+        Some((Effect::Set(setter), name)) => {
             let swap = |d: &mut ConfigDraft| {
                 d.link_authorities.swap(0, 1);
                 std::mem::swap(
@@ -103,7 +103,7 @@ fn amqp10_option(d: &mut ConfigDraft, option: &str, value: &str) -> Result<Remar
                 )
             };
             swap(d);
-            let result = set(d, &name, value);
+            let result = setter.apply(d, &name, value);
             swap(d);
             result
         }

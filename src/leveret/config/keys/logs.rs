@@ -3,7 +3,7 @@
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
 use super::super::{LogFile, LogFormat, keys::Remark};
-use super::{ConfigKey, TLS_LISTED, TLS_REST, assign, ignored, set};
+use super::{ConfigKey, TLS_LISTED, TLS_REST, assign, ignored, set, switch};
 use crate::config::lookup::is_near;
 use std::path::PathBuf;
 
@@ -67,12 +67,11 @@ impl LogFileDraft {
 }
 
 pub(super) static KEYS: &[ConfigKey] = &[
-    set(
+    switch(
         "log.console",
-        "switch",
         "true",
         "log to standard output; always on if no log file is set",
-        |d, _, v| assign(&mut d.config.log_console, value::switch(v)?),
+        |d| &mut d.config.log_console,
     ),
     set(
         "log.console.level",

@@ -28,16 +28,45 @@ pub(super) mod users;
 pub(super) use self::links::FIXED as FIXED_LINK_TLS;
 use super::cluster;
 use super::draft::ConfigDraft;
-use super::value::Expected;
+use super::value::{self, Expected};
 
 /// `None` if a value took full effect, and otherwise a note for the log.
 pub type Remark = Option<&'static str>;
-type Setter = fn(&mut ConfigDraft, &str, &str) -> Result<Remark, Expected>;
+/// Applies a value, given the name that the key's placeholder has matched.
+type Apply = fn(&mut ConfigDraft, &str, &str) -> Result<Remark, Expected>;
+/// Finds the field that a key sets.
+type Field<T> = fn(&mut ConfigDraft) -> &mut T;
+
+/// How a supported key applies its value.
+#[derive(Clone, Copy)]
+pub enum Setter {
+    /// It stores a switch.
+    Switch(Field<bool>),
+    /// It stores a port.
+    Port(Field<Option<u16>>),
+    /// It has a function of its own.
+    Function(Apply),
+}
+
+impl Setter {
+    pub(super) fn apply(
+        self,
+        d: &mut ConfigDraft,
+        name: &str,
+        v: &str,
+    ) -> Result<Remark, Expected> {
+        match self {
+            Self::Switch(field) => assign(field(d), value::switch(v)?),
+            Self::Port(field) => assign(field(d), Some(value::number_u16(v)?)),
+            Self::Function(apply) => apply(d, name, v),
+        }
+    }
+}
 
 /// How a key is handled.
 #[derive(Clone, Copy)]
 pub enum Effect {
-    /// The key is supported, and this function applies its value.
+    /// The key is supported.
     Set(Setter),
     /// The key is accepted so that RabbitMQ's files work, but has no effect, for this reason.
     Ignored(&'static str),
@@ -81,12 +110,12 @@ impl ConfigKey {
     }
 }
 
-pub(super) const fn set(
+const fn row(
     pattern: &'static str,
     unit: &'static str,
     default: &'static str,
     about: &'static str,
-    f: Setter,
+    effect: Effect,
 ) -> ConfigKey {
     ConfigKey {
         pattern,
@@ -94,21 +123,48 @@ pub(super) const fn set(
         unit,
         default,
         about,
-        effect: Effect::Set(f),
+        effect,
         live: false,
     }
 }
 
+pub(super) const fn set(
+    pattern: &'static str,
+    unit: &'static str,
+    default: &'static str,
+    about: &'static str,
+    f: Apply,
+) -> ConfigKey {
+    let effect = Effect::Set(Setter::Function(f));
+    row(pattern, unit, default, about, effect)
+}
+
+pub(super) const fn switch(
+    pattern: &'static str,
+    default: &'static str,
+    about: &'static str,
+    field: Field<bool>,
+) -> ConfigKey {
+    let effect = Effect::Set(Setter::Switch(field));
+    row(pattern, "switch", default, about, effect)
+}
+
+const fn port(
+    pattern: &'static str,
+    default: &'static str,
+    about: &'static str,
+    field: Field<Option<u16>>,
+) -> ConfigKey {
+    let effect = Effect::Set(Setter::Port(field));
+    row(pattern, "port", default, about, effect)
+}
+
 pub(super) const fn ignored(pattern: &'static str, reason: &'static str) -> ConfigKey {
-    ConfigKey {
-        pattern,
-        names: &[],
-        unit: "any",
-        default: "",
-        about: "",
-        effect: Effect::Ignored(reason),
-        live: false,
-    }
+    row(pattern, "any", "", "", Effect::Ignored(reason))
+}
+
+const fn refused(pattern: &'static str, reason: &'static str) -> ConfigKey {
+    row(pattern, "none", "", "", Effect::Refused(reason))
 }
 
 /// Stores a value that takes full effect.
@@ -120,18 +176,6 @@ pub(super) fn assign<T>(field: &mut T, value: T) -> Result<Remark, Expected> {
 pub(super) fn store<T>(field: &mut T, value: Result<T, Expected>) -> Result<Remark, Expected> {
     *field = value?;
     Ok(None)
-}
-
-const fn refused(pattern: &'static str, reason: &'static str) -> ConfigKey {
-    ConfigKey {
-        pattern,
-        names: &[],
-        unit: "none",
-        default: "",
-        about: "",
-        effect: Effect::Refused(reason),
-        live: false,
-    }
 }
 
 /// RabbitMQ's TLS options that have no row of their own.
@@ -256,7 +300,8 @@ mod tests {
                 is_address && (row.pattern.contains(".ssl.") || row.pattern.starts_with("web_"));
             let plain = !row.pattern.contains('$') && !row.default.contains(' ') && !enables;
             if let (Effect::Set(f), true) = (row.effect, plain && !row.default.is_empty()) {
-                f(&mut draft, "", row.default).unwrap_or_else(|e| panic!("{}: {e}", row.pattern));
+                f.apply(&mut draft, "", row.default)
+                    .unwrap_or_else(|e| panic!("{}: {e}", row.pattern));
                 set += 1;
             }
         }

@@ -2,7 +2,7 @@
 
 use super::super::value;
 use super::certificates::revocation_keys;
-use super::{ConfigKey, HTTP_SERVER, TLS_REST, assign, ignored, set};
+use super::{ConfigKey, HTTP_SERVER, TLS_REST, assign, ignored, set, switch};
 use leveret_base::Millis;
 use leveret_net::tls::{TlsVersion, is_cipher};
 
@@ -76,12 +76,11 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "timeout of the TLS handshake",
         |d, _, v| assign(&mut d.config.tls_handshake_timeout_ms, value::number(v, 1, u64::from(u32::MAX))?),
     ),
-    set(
+    switch(
         "proxy_protocol",
-        "switch",
         "false",
         "require a PROXY protocol header (version 1 or 2) on every AMQP connection",
-        |d, _, v| assign(&mut d.config.proxy_protocol, value::switch(v)?),
+        |d| &mut d.config.proxy_protocol,
     ),
     set(
         "tcp_listen_options.backlog",
@@ -90,19 +89,17 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "maximum number of connections waiting to be accepted",
         |d, _, v| assign(&mut d.config.socket.backlog, value::number_u16(v)?.clamp(1, i16::MAX.unsigned_abs())),
     ),
-    set(
+    switch(
         "tcp_listen_options.nodelay",
-        "switch",
         "true",
         "disable Nagle's algorithm (`TCP_NODELAY`)",
-        |d, _, v| assign(&mut d.config.socket.nodelay, value::switch(v)?),
+        |d| &mut d.config.socket.nodelay,
     ),
-    set(
+    switch(
         "tcp_listen_options.keepalive",
-        "switch",
         "false",
         "enable TCP keepalives",
-        |d, _, v| assign(&mut d.config.socket.keepalive, value::switch(v)?),
+        |d| &mut d.config.socket.keepalive,
     ),
     set(
         "tcp_listen_options.sndbuf",
@@ -190,15 +187,11 @@ macro_rules! tls_keys {
                 },
             )
             .live(),
-            set(
+            switch(
                 concat!($prefix, ".fail_if_no_peer_cert"),
-                "switch",
                 "false",
                 "with `verify_peer`, refuse clients that present no certificate",
-                |d, _, v| {
-                    d.tls[$at].options.require = value::switch(v)?;
-                    Ok(None)
-                },
+                |d| &mut d.tls[$at].options.require,
             )
             .live(),
             set(
@@ -244,15 +237,11 @@ macro_rules! tls_keys {
                 },
             )
             .live(),
-            set(
+            switch(
                 concat!($prefix, ".honor_cipher_order"),
-                "switch",
                 "false",
                 "prefer the server's order of cipher suites to the client's",
-                |d, _, v| {
-                    d.tls[$at].options.server_order = value::switch(v)?;
-                    Ok(None)
-                },
+                |d| &mut d.tls[$at].options.server_order,
             )
             .live(),
             REVOCATION[0].live(),

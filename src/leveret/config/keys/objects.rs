@@ -1,7 +1,7 @@
 //! Configuration keys for object limits, queue equivalence, redelivery counting and message interceptors.
 
 use super::super::value;
-use super::{ConfigKey, assign, set};
+use super::{ConfigKey, assign, set, switch};
 
 pub(super) static KEYS: &[ConfigKey] = &[
     set(
@@ -25,19 +25,17 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "maximum number of exchanges in the cluster, including the predeclared ones",
         |d, _, v| assign(&mut d.config.objects.exchanges, value::limit(v)?),
     ),
-    set(
+    switch(
         "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration",
-        "switch",
         "false",
         "allow an existing quorum queue to be redeclared as a classic queue with the same limits",
-        |d, _, v| assign(&mut d.config.objects.relaxed_redeclaration, value::switch(v)?),
+        |d| &mut d.config.objects.relaxed_redeclaration,
     ),
-    set(
+    switch(
         "leveret.count_every_return",
-        "switch",
         "false",
         "count every requeue of a message towards its delivery limit, as RabbitMQ did before 4.3",
-        |d, _, v| assign(&mut d.config.queue_defaults.count_every_return, value::switch(v)?),
+        |d| &mut d.config.queue_defaults.count_every_return,
     ),
     set(
         "message_interceptors.incoming.set_header_timestamp.overwrite",
@@ -56,12 +54,11 @@ pub(super) static KEYS: &[ConfigKey] = &[
         |d, _, v| assign(&mut d.config.session.stamps.routed_by, Some(value::switch(v)?)),
     )
     .live(),
-    set(
+    switch(
         "message_interceptors.outgoing.timestamp.enabled",
-        "switch",
         "false",
         "add the delivery time to messages as the `x-opt-rabbitmq-sent-time` header",
-        |d, _, v| assign(&mut d.config.session.stamps.sent, value::switch(v)?),
+        |d| &mut d.config.session.stamps.sent,
     )
     .live(),
     set(
@@ -74,11 +71,10 @@ pub(super) static KEYS: &[ConfigKey] = &[
             super::text(d.config.event_vhost.insert(String::new()), v)
         },
     ),
-    set("shovel.shovels.$name", "Erlang term", "", "a static shovel, as in `advanced.config`", super::links::static_shovel), set(
+    set("shovel.shovels.$name", "Erlang term", "", "a static shovel, as in `advanced.config`", super::links::static_shovel), switch(
         "shovel.topology.predeclared",
-        "switch",
         "false",
         "shovels fail on a missing queue instead of declaring it, unless their definition specifies otherwise",
-        |d, _, v| assign(&mut d.config.shovels_predeclared, value::switch(v)?),
+        |d| &mut d.config.shovels_predeclared,
     ),
 ];

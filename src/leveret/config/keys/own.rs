@@ -2,7 +2,7 @@
 
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Remark, TLS_LISTED, TLS_REST, assign, ignored, refused, set, text};
+use super::{ConfigKey, Remark, TLS_LISTED, TLS_REST, assign, ignored, refused, set, switch, text};
 use leveret_amqp::{AMQPValue, LongString};
 use leveret_trace::CollectorEndpoint;
 
@@ -36,17 +36,11 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "alias of `load_definitions`",
         |d, _, v| assign(&mut d.config.definitions, Some(v.into())),
     ),
-    set(
+    switch(
         "definitions.skip_if_unchanged",
-        "switch",
         "false",
         "import the definitions only if they differ from those that the cluster has last imported with this setting",
-        |d, _, v| {
-            super::store(
-                &mut d.config.api.skips_unchanged_definitions,
-                value::switch(v),
-            )
-        },
+        |d| &mut d.config.api.skips_unchanged_definitions,
     ),
     ignored("definitions.hashing.algorithm", "SHA-256 is always used"),
     refused("definitions.https.url", FILES_ONLY),
@@ -117,12 +111,11 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "data directory; with the Debian package, the default is `/var/lib/leveret`",
         |d, _, v| assign(&mut d.config.data_dir, v.into()),
     ),
-    set(
+    switch(
         "leveret.ignore_rabbitmq_data",
-        "switch",
         "false",
         "lets a new node start empty beside the data of RabbitMQ",
-        |d, _, v| super::store(&mut d.ignores_rabbitmq_data, value::switch(v)),
+        |d| &mut d.ignores_rabbitmq_data,
     ),
     set(
         "leveret.product",

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::super::protocols::{MQTT, STOMP, STREAM, WEB_AMQP, WEB_MQTT, WEB_STOMP};
 use super::super::value::{self, Expected};
 use super::http::{ip, set_address};
-use super::{ConfigKey, Remark, ignored, set};
+use super::{ConfigKey, Remark, ignored, port, set, store, switch};
 use crate::config::draft::ConfigDraft;
 
 const CHOSEN_AUTOMATICALLY: &str = "Leveret chooses this value itself";
@@ -50,29 +50,22 @@ macro_rules! plugin_keys {
     ($prefix:literal, $at:expr, [$($row:expr,)*]) => {
         &[
             $($row,)*
-            set(
+            switch(
                 concat!($prefix, ".proxy_protocol"),
-                "switch",
                 "false",
                 "require a PROXY protocol header (version 1 or 2) on every connection",
-                |d, _, v| assign(&mut d.config.protocols.plugins[$at].proxy_protocol, value::switch(v)),
+                |d| &mut d.config.protocols.plugins[$at].proxy_protocol,
             ),
             set(
                 concat!($prefix, ".max_connections"),
                 "count, or infinity",
                 "infinity",
                 "maximum number of this plugin's connections to the node; further sockets are closed",
-                |d, _, v| assign(&mut d.config.protocols.plugins[$at].max_connections, value::limit(v)),
+                |d, _, v| store(&mut d.config.protocols.plugins[$at].max_connections, value::limit(v)),
             ),
             ignored(concat!($prefix, ".num_acceptors.*"), CHOSEN_AUTOMATICALLY).named(&["tcp ssl"]),
         ]
     };
-}
-
-/// Sets `field` to a parsed value.
-pub(super) fn assign<T>(field: &mut T, value: Result<T, Expected>) -> Result<Remark, Expected> {
-    *field = value?;
-    Ok(None)
 }
 
 macro_rules! tcp_keys {
@@ -101,33 +94,31 @@ macro_rules! tcp_keys {
                 "maximum number of connections waiting to be accepted",
                 |d, _, v| set_backlog(d, $at, v),
             ),
-            set(
+            switch(
                 concat!($prefix, ".tcp_listen_options.nodelay"),
-                "switch",
                 "true",
                 "disable Nagle's algorithm (`TCP_NODELAY`)",
-                |d, _, v| assign(&mut d.config.protocols.plugins[$at].socket.nodelay, value::switch(v)),
+                |d| &mut d.config.protocols.plugins[$at].socket.nodelay,
             ),
-            set(
+            switch(
                 concat!($prefix, ".tcp_listen_options.keepalive"),
-                "switch",
                 "false",
                 "enable TCP keepalives",
-                |d, _, v| assign(&mut d.config.protocols.plugins[$at].socket.keepalive, value::switch(v)),
+                |d| &mut d.config.protocols.plugins[$at].socket.keepalive,
             ),
             set(
                 concat!($prefix, ".tcp_listen_options.sndbuf"),
                 "bytes",
                 "",
                 "size of the socket's send buffer",
-                |d, _, v| assign(&mut d.config.protocols.plugins[$at].socket.send_buffer, value::number_u32(v, 1024).map(Some)),
+                |d, _, v| store(&mut d.config.protocols.plugins[$at].socket.send_buffer, value::number_u32(v, 1024).map(Some)),
             ),
             set(
                 concat!($prefix, ".tcp_listen_options.recbuf"),
                 "bytes",
                 "",
                 "size of the socket's receive buffer",
-                |d, _, v| assign(&mut d.config.protocols.plugins[$at].socket.receive_buffer, value::number_u32(v, 1024).map(Some)),
+                |d, _, v| store(&mut d.config.protocols.plugins[$at].socket.receive_buffer, value::number_u32(v, 1024).map(Some)),
             ),
             ignored(concat!($prefix, ".tcp_listen_options"), "this socket option is not configurable"),
             ignored(concat!($prefix, ".tcp_listen_options.*"), CHOSEN_AUTOMATICALLY).named(&[super::network::SOCKET_REST]),
@@ -174,19 +165,18 @@ pub(super) fn timeout(v: &str) -> Result<Duration, Expected> {
 macro_rules! web_keys {
     ($prefix:literal, $at:expr, $port:literal, $tls_port:literal) => {
         plugin_keys!($prefix, $at, [
-            set(
+            port(
                 concat!($prefix, ".tcp.port"),
-                "port",
                 $port,
                 "port of the listener; without a list of enabled plugins, a port or address also enables the plugin",
-                |d, _, v| assign(&mut d.protocols.plugins[$at].web[0].0, value::number_u16(v).map(Some)),
+                |d| &mut d.protocols.plugins[$at].web[0].0,
             ),
             set(
                 concat!($prefix, ".tcp.ip"),
                 "ip",
                 "::",
                 "IP address of that listener",
-                |d, _, v| assign(&mut d.protocols.plugins[$at].web[0].1, ip(v).map(Some)),
+                |d, _, v| store(&mut d.protocols.plugins[$at].web[0].1, ip(v).map(Some)),
             ),
             set(
                 concat!($prefix, ".tcp.listener"),
@@ -195,19 +185,18 @@ macro_rules! web_keys {
                 "address and port of that listener; `none` disables it",
                 |d, _, v| set_web_listener(d, ($at, 0), v),
             ),
-            set(
+            port(
                 concat!($prefix, ".ssl.port"),
-                "port",
                 $tls_port,
                 "port of the listener with TLS, which any `ssl` key enables",
-                |d, _, v| assign(&mut d.protocols.plugins[$at].web[1].0, value::number_u16(v).map(Some)),
+                |d| &mut d.protocols.plugins[$at].web[1].0,
             ),
             set(
                 concat!($prefix, ".ssl.ip"),
                 "ip",
                 "::",
                 "IP address of the listener with TLS",
-                |d, _, v| assign(&mut d.protocols.plugins[$at].web[1].1, ip(v).map(Some)),
+                |d, _, v| store(&mut d.protocols.plugins[$at].web[1].1, ip(v).map(Some)),
             ),
             set(
                 concat!($prefix, ".ssl.listener"),
@@ -229,14 +218,14 @@ macro_rules! web_keys {
                 "path",
                 "/ws",
                 "path of the WebSocket endpoint",
-                |d, _, v| set_websocket(d, $at, |options| assign(&mut options.path, websocket_path(v))),
+                |d, _, v| set_websocket(d, $at, |options| store(&mut options.path, websocket_path(v))),
             ),
             set(
                 concat!($prefix, ".ws_opts.idle_timeout"),
                 "ms, or infinity",
                 "60000",
                 "longest silence of a client that has negotiated no heartbeats or keep-alive",
-                |d, _, v| set_websocket(d, $at, |options| assign(&mut options.idle_timeout, timeout(v))),
+                |d, _, v| set_websocket(d, $at, |options| store(&mut options.idle_timeout, timeout(v))),
             ),
             set(
                 concat!($prefix, ".allow_origins.$n"),
@@ -253,7 +242,7 @@ macro_rules! web_keys {
                 "text",
                 "",
                 "value of the `Strict-Transport-Security` header",
-                |d, _, v| set_websocket(d, $at, |options| assign(&mut options.hsts, header_value(v))),
+                |d, _, v| set_websocket(d, $at, |options| store(&mut options.hsts, header_value(v))),
             ),
             ignored(concat!($prefix, ".ws_opts.compress"), "WebSocket messages are not compressed"),
             ignored(concat!($prefix, ".ws_opts.max_frame_size"), "the protocol's own size limit applies"),

@@ -3,9 +3,9 @@
 
 use super::super::protocols::WEB_STOMP;
 use super::super::value::{self, Expected};
-use super::protocol_listeners::{assign, timeout};
+use super::protocol_listeners::timeout;
 use super::users::alternative_name;
-use super::{ConfigKey, ignored, set, text};
+use super::{ConfigKey, assign, ignored, port, set, store, switch, text};
 
 /// The largest Remaining Length of an MQTT packet.
 const PACKET_BYTES_MAX: u64 = 268_435_455;
@@ -30,12 +30,11 @@ fn unlimited_or(v: &str) -> Result<u64, Expected> {
 }
 
 pub(super) static MQTT: &[ConfigKey] = &[
-    set(
+    switch(
         "mqtt.allow_anonymous",
-        "switch",
         "true",
         "log in a client without credentials as `anonymous_login_user`",
-        |d, _, v| assign(&mut d.config.protocols.mqtt.allows_anonymous, value::switch(v)),
+        |d| &mut d.config.protocols.mqtt.allows_anonymous,
     ),
     set(
         "mqtt.vhost",
@@ -44,19 +43,18 @@ pub(super) static MQTT: &[ConfigKey] = &[
         "vhost of clients whose user name, port and certificate select none",
         |d, _, v| text(&mut d.config.protocols.mqtt.vhost, v),
     ),
-    set(
+    switch(
         "mqtt.ignore_colons_in_username",
-        "switch",
         "false",
         "do not read a user name as `vhost:user`",
-        |d, _, v| assign(&mut d.config.protocols.mqtt.ignores_colons, value::switch(v)),
+        |d| &mut d.config.protocols.mqtt.ignores_colons,
     ),
     set(
         "mqtt.exchange",
         "name",
         "amq.topic",
         "topic exchange for publishing and subscribing; it must exist in each vhost",
-        |d, _, v| assign(&mut d.config.protocols.mqtt.exchange, name(v).map(Into::into)),
+        |d, _, v| store(&mut d.config.protocols.mqtt.exchange, name(v).map(Into::into)),
     ),
     set(
         "mqtt.max_session_expiry_interval_seconds",
@@ -65,7 +63,7 @@ pub(super) static MQTT: &[ConfigKey] = &[
         "longest time for which a session outlives its connection",
         |d, _, v| {
             let seconds = if v == "infinity" { Ok(u32::MAX) } else { value::number_u32(v, 0) };
-            assign(&mut d.config.protocols.mqtt.session_expiry_max_s, seconds)
+            store(&mut d.config.protocols.mqtt.session_expiry_max_s, seconds)
         },
     ),
     set(
@@ -75,7 +73,7 @@ pub(super) static MQTT: &[ConfigKey] = &[
         "maximum number of unacknowledged QoS 1 and 2 deliveries to a client; 0 leaves the limit to the client",
         |d, _, v| {
             let count = value::number_u16(v)?;
-            assign(&mut d.config.protocols.mqtt.prefetch, Ok(if count == 0 { u16::MAX } else { count }))
+            assign(&mut d.config.protocols.mqtt.prefetch, if count == 0 { u16::MAX } else { count })
         },
     ),
     set(
@@ -85,22 +83,21 @@ pub(super) static MQTT: &[ConfigKey] = &[
         "type that the QoS 1 queues of persistent sessions report; both are replicated",
         |d, _, v| {
             let word = value::one_of(v, &["classic", "quorum"])?;
-            assign(&mut d.config.protocols.mqtt.uses_quorum_queues, Ok(word == "quorum"))
+            assign(&mut d.config.protocols.mqtt.uses_quorum_queues, word == "quorum")
         },
     ),
-    set(
+    switch(
         "mqtt.disconnect_on_unauthorized",
-        "switch",
         "true",
         "close the connection when a publish or subscription is not permitted",
-        |d, _, v| assign(&mut d.config.protocols.mqtt.disconnects_unauthorized, value::switch(v)),
+        |d| &mut d.config.protocols.mqtt.disconnects_unauthorized,
     ),
     set(
         "mqtt.max_packet_size_unauthenticated",
         "bytes",
         "65536",
         "largest CONNECT packet",
-        |d, _, v| assign(&mut d.config.protocols.mqtt.packet_bytes_max[0], size(v, PACKET_BYTES_MAX)),
+        |d, _, v| store(&mut d.config.protocols.mqtt.packet_bytes_max[0], size(v, PACKET_BYTES_MAX)),
     ),
     set(
         "mqtt.max_packet_size_authenticated",
@@ -109,7 +106,7 @@ pub(super) static MQTT: &[ConfigKey] = &[
         "largest packet after CONNECT; at most `max_message_size`",
         |d, _, v| {
             d.protocols.packet_size_is_set = true;
-            assign(&mut d.config.protocols.mqtt.packet_bytes_max[1], size(v, PACKET_BYTES_MAX))
+            store(&mut d.config.protocols.mqtt.packet_bytes_max[1], size(v, PACKET_BYTES_MAX))
         },
     ),
     set(
@@ -117,28 +114,26 @@ pub(super) static MQTT: &[ConfigKey] = &[
         "count",
         "16",
         "number of topic aliases that a client may use",
-        |d, _, v| assign(&mut d.config.protocols.mqtt.topic_aliases_max, value::number_u16(v)),
+        |d, _, v| store(&mut d.config.protocols.mqtt.topic_aliases_max, value::number_u16(v)),
     ),
     set(
         "mqtt.mailbox_soft_limit",
         "count",
         "200",
         "number of QoS 0 messages that wait for a slow client with a clean session; 0 is unlimited",
-        |d, _, v| assign(&mut d.config.protocols.mqtt.qos0_backlog_max, value::number_u32(v, 0)),
+        |d, _, v| store(&mut d.config.protocols.mqtt.qos0_backlog_max, value::number_u32(v, 0)),
     ),
-    set(
+    switch(
         "mqtt.sparkplug",
-        "switch",
         "false",
         "keep the dot of a first level such as `spBv1.0`",
-        |d, _, v| assign(&mut d.config.protocols.mqtt.mapping.sparkplug, value::switch(v)),
+        |d| &mut d.config.protocols.mqtt.mapping.sparkplug,
     ),
-    set(
+    switch(
         "leveret.mqtt.escape_topics",
-        "switch",
         "false",
         "percent-encode `.`, `*` and `%` in routing keys, so that a dot in a topic does not separate levels",
-        |d, _, v| assign(&mut d.config.protocols.mqtt.mapping.escapes, value::switch(v)),
+        |d| &mut d.config.protocols.mqtt.mapping.escapes,
     ),
     set(
         "mqtt.retained_message_store",
@@ -148,69 +143,67 @@ pub(super) static MQTT: &[ConfigKey] = &[
         |d, _, v| {
             let kind = v.strip_prefix("rabbit_mqtt_retained_msg_store_").filter(|kind| ["dets", "ets", "noop"].contains(kind));
             let expected = || "rabbit_mqtt_retained_msg_store_dets, _ets or _noop".to_owned();
-            assign(&mut d.config.protocols.mqtt.retains, kind.map(|kind| kind != "noop").ok_or_else(expected))
+            store(&mut d.config.protocols.mqtt.retains, kind.map(|kind| kind != "noop").ok_or_else(expected))
         },
     ),
     set(
         "mqtt.retained_message_store.max_messages",
         "count, or infinity",
         "2000000", "maximum number of retained messages in a vhost, whose topics are held in memory",
-        |d, _, v| assign(&mut d.config.protocols.mqtt.retained_limits.messages, unlimited_or(v)),
+        |d, _, v| store(&mut d.config.protocols.mqtt.retained_limits.messages, unlimited_or(v)),
     ),
     set(
         "mqtt.retained_message_store.max_size_bytes",
         "bytes, or infinity",
         "4294967296", "maximum size of a vhost's retained messages",
-        |d, _, v| assign(&mut d.config.protocols.mqtt.retained_limits.bytes, unlimited_or(v)),
+        |d, _, v| store(&mut d.config.protocols.mqtt.retained_limits.bytes, unlimited_or(v)),
     ),
-    set(
+    switch(
         "mqtt.ssl_cert_login",
-        "switch",
         "false",
         "log in a client without credentials by its certificate",
-        |d, _, v| assign(&mut d.config.protocols.mqtt.certificate_login, value::switch(v)),
+        |d| &mut d.config.protocols.mqtt.certificate_login,
     ),
     set(
         "mqtt.ssl_cert_client_id_from",
         "distinguished_name, subject_alternative_name",
         "",
         "field of the client certificate that the client ID must equal",
-        |d, _, v| assign(&mut d.protocols.client_id_from.0, value::one_of(v, &["distinguished_name", "subject_alternative_name"])),
+        |d, _, v| store(&mut d.protocols.client_id_from.0, value::one_of(v, &["distinguished_name", "subject_alternative_name"])),
     ),
     set(
         "mqtt.ssl_cert_login_san_type",
         "dns, ip, email, uri, other_name",
         "dns",
         "type of that subject alternative name",
-        |d, _, v| assign(&mut d.protocols.client_id_from.1, alternative_name(v)),
+        |d, _, v| store(&mut d.protocols.client_id_from.1, alternative_name(v)),
     ),
     set(
         "mqtt.ssl_cert_login_san_index",
         "count",
         "0",
         "index of that name, if there are several of its type",
-        |d, _, v| assign(&mut d.protocols.client_id_from.2, value::number_u16(v).map(Into::into)),
+        |d, _, v| store(&mut d.protocols.client_id_from.2, value::number_u16(v).map(Into::into)),
     ),
-    set(
+    switch(
         "mqtt.message_interceptors.incoming.set_client_id_annotation.enabled",
-        "switch",
         "false",
         "add the header `x-opt-mqtt-client-id` to published messages",
-        |d, _, v| assign(&mut d.config.protocols.mqtt.adds_client_id, value::switch(v)),
+        |d| &mut d.config.protocols.mqtt.adds_client_id,
     ),
     set(
         "mqtt.login_timeout",
         "ms, or infinity",
         "10000",
         "time within which CONNECT must arrive",
-        |d, _, v| assign(&mut d.config.protocols.mqtt.login_timeout, timeout(v)),
+        |d, _, v| store(&mut d.config.protocols.mqtt.login_timeout, timeout(v)),
     ),
     set("mqtt.subscription_ttl", "ms", "", "an older form of `mqtt.max_session_expiry_interval_seconds`", |d, _, v| {
         let seconds = match v {
             "undefined" => Ok(u32::MAX),
             _ => value::number(v, 0, u64::MAX).map(|ms| u32::try_from(ms.div_ceil(1000)).unwrap_or(u32::MAX)),
         };
-        assign(&mut d.config.protocols.mqtt.session_expiry_max_s, seconds)
+        store(&mut d.config.protocols.mqtt.session_expiry_max_s, seconds)
     }),
     ignored("mqtt.retained_message_store_dets_sync_interval", "a retained message is on a quorum's disks before it is acknowledged"),
     ignored("mqtt.*", "anonymous clients log in with `anonymous_login_user` and `anonymous_login_pass`, as in RabbitMQ 4")
@@ -230,12 +223,7 @@ pub(super) static STOMP: &[ConfigKey] = &[
         "text",
         "guest",
         "password of a CONNECT frame without `passcode`",
-        |d, _, v| {
-            assign(
-                &mut d.config.protocols.stomp.default_password,
-                Ok(v.to_owned()),
-            )
-        },
+        |d, _, v| assign(&mut d.config.protocols.stomp.default_password, v.to_owned()),
     ),
     set(
         "stomp.default_vhost",
@@ -249,43 +237,25 @@ pub(super) static STOMP: &[ConfigKey] = &[
         "name",
         "amq.topic",
         "exchange of `/topic` destinations",
-        |d, _, v| assign(&mut d.config.protocols.stomp.topic_exchange, name(v)),
+        |d, _, v| store(&mut d.config.protocols.stomp.topic_exchange, name(v)),
     ),
-    set(
+    switch(
         "stomp.implicit_connect",
-        "switch",
         "false",
         "log in with the defaults if the first frame is not CONNECT",
-        |d, _, v| {
-            assign(
-                &mut d.config.protocols.stomp.implicit_connect,
-                value::switch(v),
-            )
-        },
+        |d| &mut d.config.protocols.stomp.implicit_connect,
     ),
-    set(
+    switch(
         "stomp.ssl_cert_login",
-        "switch",
         "false",
         "log in a client without credentials by its certificate",
-        |d, _, v| {
-            assign(
-                &mut d.config.protocols.stomp.certificate_login,
-                value::switch(v),
-            )
-        },
+        |d| &mut d.config.protocols.stomp.certificate_login,
     ),
-    set(
+    switch(
         "stomp.default_nack_requeue",
-        "switch",
         "true",
         "whether a NACK without a `requeue` header requeues",
-        |d, _, v| {
-            assign(
-                &mut d.config.protocols.stomp.nack_requeues,
-                value::switch(v),
-            )
-        },
+        |d| &mut d.config.protocols.stomp.nack_requeues,
     ),
     set(
         "stomp.hide_server_info",
@@ -293,18 +263,17 @@ pub(super) static STOMP: &[ConfigKey] = &[
         "false",
         "omit the `server` header of CONNECTED",
         |d, _, v| {
-            assign(
+            store(
                 &mut d.config.protocols.stomp.server,
                 value::switch(v).map(|hides| (!hides).then(|| "RabbitMQ".to_owned())),
             )
         },
     ),
-    set(
+    switch(
         "stomp.trailing_lf",
-        "switch",
         "true",
         "send a line feed after each frame",
-        |d, _, v| assign(&mut d.config.protocols.stomp.trailing_lf, value::switch(v)),
+        |d| &mut d.config.protocols.stomp.trailing_lf,
     ),
     set(
         "stomp.max_frame_size_unauthenticated",
@@ -312,7 +281,7 @@ pub(super) static STOMP: &[ConfigKey] = &[
         "65536",
         "largest frame before the login",
         |d, _, v| {
-            assign(
+            store(
                 &mut d.config.protocols.stomp.frame_bytes_max[0],
                 size(v, 1 << 30),
             )
@@ -324,7 +293,7 @@ pub(super) static STOMP: &[ConfigKey] = &[
         "4194304",
         "largest frame",
         |d, _, v| {
-            assign(
+            store(
                 &mut d.config.protocols.stomp.frame_bytes_max[1],
                 size(v, 1 << 30),
             )
@@ -335,19 +304,13 @@ pub(super) static STOMP: &[ConfigKey] = &[
         "ms, or infinity",
         "10000",
         "time within which CONNECT must arrive",
-        |d, _, v| assign(&mut d.config.protocols.stomp.login_timeout, timeout(v)),
+        |d, _, v| store(&mut d.config.protocols.stomp.login_timeout, timeout(v)),
     ),
-    set(
+    port(
         "web_stomp.port",
-        "port",
         "15674",
         "an older name of `web_stomp.tcp.port`",
-        |d, _, v| {
-            assign(
-                &mut d.protocols.plugins[WEB_STOMP].web[0].0,
-                value::number_u16(v).map(Some),
-            )
-        },
+        |d| &mut d.protocols.plugins[WEB_STOMP].web[0].0,
     ),
     set(
         "web_stomp.ws_frame",
@@ -355,23 +318,17 @@ pub(super) static STOMP: &[ConfigKey] = &[
         "text",
         "type of WebSocket messages; a frame that is not UTF-8 is always sent as binary",
         |d, _, v| {
-            assign(
+            store(
                 &mut d.config.protocols.stomp.prefers_text,
                 value::one_of(v, &["text", "binary"]).map(|word| word == "text"),
             )
         },
     ),
-    set(
+    switch(
         "web_stomp.use_http_auth",
-        "switch",
         "false",
         "take missing credentials from the `Authorization` header of the WebSocket request",
-        |d, _, v| {
-            assign(
-                &mut d.config.protocols.stomp.uses_http_auth,
-                value::switch(v),
-            )
-        },
+        |d| &mut d.config.protocols.stomp.uses_http_auth,
     ),
 ];
 
@@ -382,7 +339,7 @@ pub(super) static AMQP10: &[ConfigKey] = &[
         "64",
         "maximum number of sessions of an AMQP 1.0 connection",
         |d, _, v| {
-            assign(
+            store(
                 &mut d.config.protocols.amqp10.sessions_max,
                 value::number(v, 1, 65_535).map(|count| count as u16),
             )
@@ -394,7 +351,7 @@ pub(super) static AMQP10: &[ConfigKey] = &[
         "256",
         "maximum number of links of an AMQP 1.0 session",
         |d, _, v| {
-            assign(
+            store(
                 &mut d.config.protocols.amqp10.links_max,
                 value::number_u32(v, 1),
             )
@@ -413,23 +370,17 @@ pub(super) static STREAM: &[ConfigKey] = &[
         "",
         "host that clients are told to connect to; by default, the host in the node's name",
         |d, _, v| {
-            assign(
+            store(
                 &mut d.config.protocols.stream.advertised_hosts[0],
                 name(v).map(Some),
             )
         },
     ),
-    set(
+    port(
         "stream.advertised_port",
-        "port",
         "",
         "port that clients are told to connect to; by default, the listener's",
-        |d, _, v| {
-            assign(
-                &mut d.config.protocols.stream.advertised_ports[0],
-                value::number_u16(v).map(Some),
-            )
-        },
+        |d| &mut d.config.protocols.stream.advertised_ports[0],
     ),
     set(
         "stream.advertised_tls_host",
@@ -437,23 +388,17 @@ pub(super) static STREAM: &[ConfigKey] = &[
         "",
         "the host for connections with TLS; by default, `stream.advertised_host`",
         |d, _, v| {
-            assign(
+            store(
                 &mut d.config.protocols.stream.advertised_hosts[1],
                 name(v).map(Some),
             )
         },
     ),
-    set(
+    port(
         "stream.advertised_tls_port",
-        "port",
         "",
         "the port for connections with TLS",
-        |d, _, v| {
-            assign(
-                &mut d.config.protocols.stream.advertised_ports[1],
-                value::number_u16(v).map(Some),
-            )
-        },
+        |d| &mut d.config.protocols.stream.advertised_ports[1],
     ),
     set(
         "stream.frame_max",
@@ -461,7 +406,7 @@ pub(super) static STREAM: &[ConfigKey] = &[
         "1048576",
         "largest frame that is offered to clients; 0 allows 512 MiB",
         |d, _, v| {
-            assign(
+            store(
                 &mut d.config.protocols.stream.frame_bytes_max,
                 value::number_u32(v, 0),
             )
@@ -473,7 +418,7 @@ pub(super) static STREAM: &[ConfigKey] = &[
         "60",
         "heartbeat interval that is offered to clients",
         |d, _, v| {
-            assign(
+            store(
                 &mut d.config.protocols.stream.heartbeat_s,
                 value::number_u32(v, 0),
             )

@@ -2,17 +2,16 @@
 
 use super::http::{ip, set_address};
 use super::network::HTTP as H;
-use super::{ConfigKey, assign, set, text};
+use super::{ConfigKey, assign, port, set, switch, text};
 use crate::config::value;
 use leveret_pubsub::push::{is_sender, is_smtp_url};
 
 pub(super) static KEYS: &[ConfigKey] = &[
-    set(
+    port(
         "leveret.http.tcp.port",
-        "port",
         "9324, if it is free",
         "port of the SQS, SNS and CMQ endpoint; if it is set and in use, the node does not start",
-        |d, _, v| assign(&mut d.web[H].plain.0, Some(value::number_u16(v)?)),
+        |d| &mut d.web[H].plain.0,
     ),
     set(
         "leveret.http.tcp.ip",
@@ -34,12 +33,11 @@ pub(super) static KEYS: &[ConfigKey] = &[
             _ => set_address(&mut d.web[H].plain, v),
         },
     ),
-    set(
+    port(
         "leveret.http.ssl.port",
-        "port",
         "9325",
         "port of the TLS listener, which is enabled if any of its TLS keys is set",
-        |d, _, v| assign(&mut d.web[H].tls.0, Some(value::number_u16(v)?)),
+        |d| &mut d.web[H].tls.0,
     ),
     set(
         "leveret.http.ssl.ip",
@@ -61,17 +59,11 @@ pub(super) static KEYS: &[ConfigKey] = &[
             }
         },
     ),
-    set(
+    switch(
         "leveret.http.encrypted_at_rest",
-        "switch",
         "false",
         "states that the volumes of all nodes, and any bucket, are encrypted; SQS queues and SNS topics may then ask for encryption",
-        |d, _, v| {
-            super::store(
-                &mut d.config.queues_http.is_encrypted_at_rest,
-                value::switch(v),
-            )
-        },
+        |d| &mut d.config.queues_http.is_encrypted_at_rest,
     ),
     set(
         "leveret.http.public_url",
@@ -91,12 +83,11 @@ pub(super) static KEYS: &[ConfigKey] = &[
             }
         },
     ),
-    set(
+    switch(
         "leveret.http.strict_purge",
-        "switch",
         "false",
         "refuse `PurgeQueue` for 60 s after this node last purged the queue, as Amazon SQS does",
-        |d, _, v| assign(&mut d.config.queues_http.strict_purge, value::switch(v)?),
+        |d| &mut d.config.queues_http.strict_purge,
     ),
     set(
         "leveret.http.push.listed",
@@ -112,12 +103,11 @@ pub(super) static KEYS: &[ConfigKey] = &[
             Ok(None)
         },
     ),
-    set(
+    switch(
         "leveret.http.push.only_listed",
-        "switch",
         "false",
         "push only to the listed destinations, not to other public addresses",
-        |d, _, v| assign(&mut d.config.push.only_listed, value::switch(v)?),
+        |d| &mut d.config.push.only_listed,
     ),
     set(
         "leveret.http.push.cacertfile",

@@ -4,7 +4,7 @@ use super::{
     Numbered, backend_tls_keys, ldap_query, position, request_time_limit, some, store, time_limit,
 };
 use crate::config::draft::{ConfigDraft, InvalidKey};
-use crate::config::keys::{ConfigKey, Remark, set, text};
+use crate::config::keys::{ConfigKey, Remark, set, switch, text};
 use crate::config::value::{self, Expected};
 use leveret_auth::{AuthSettings, BackendKind, LdapBind, SecretText};
 
@@ -120,19 +120,17 @@ pub(in crate::config::keys) static KEYS: &[ConfigKey] = &[
     set("auth_ldap.port", "port", "389", "their port", |d, _, v| {
         store(&mut d.config.auth.ldap.port, value::number_u16(v))
     }),
-    set(
+    switch(
         "auth_ldap.use_ssl",
-        "switch",
         "false",
         "connect with TLS (LDAPS, usually port 636)",
-        |d, _, v| store(&mut d.config.auth.ldap.use_tls, value::switch(v)),
+        |d| &mut d.config.auth.ldap.use_tls,
     ),
-    set(
+    switch(
         "auth_ldap.use_starttls",
-        "switch",
         "false",
         "switch to TLS before the first bind",
-        |d, _, v| store(&mut d.config.auth.ldap.use_starttls, value::switch(v)),
+        |d| &mut d.config.auth.ldap.use_starttls,
     ),
     set(
         "auth_ldap.timeout",

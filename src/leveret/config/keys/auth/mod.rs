@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::super::draft::{ConfigDraft, InvalidKey};
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Remark, ignored, set, store};
+use super::{ConfigKey, Remark, ignored, set, store, switch};
 use leveret_auth::{AuthSettings, AuthTls, BackendKind, BackendPair};
 
 const BACKENDS: &str = "internal, oauth2, ldap, http, cache, internal_loopback";
@@ -345,12 +345,11 @@ pub(super) static KEYS: &[ConfigKey] = &[
             )
         },
     ),
-    set(
+    switch(
         "auth_cache.cache_refusals",
-        "switch",
         "false",
         "also cache refusals; failures are never cached",
-        |d, _, v| store(&mut d.config.auth.cache.refusals, value::switch(v)),
+        |d| &mut d.config.auth.cache.refusals,
     ),
     ignored("auth_cache.*", "there is one kind of cache")
         .named(&["cache_module cache_module_args cache_module_args.$n"]),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::{Numbered, backend_tls_keys, position, some, store};
 use crate::config::draft::{ConfigDraft, InvalidKey};
-use crate::config::keys::{ConfigKey, Remark, ignored, set};
+use crate::config::keys::{ConfigKey, Remark, ignored, set, switch};
 use crate::config::lookup::split_entry;
 use crate::config::value::{self, Expected};
 use leveret_auth::{
@@ -400,12 +400,11 @@ pub(in crate::config::keys) static PROVIDERS_TLS: &[ConfigKey] =
 
 pub(in crate::config::keys) static BROWSER: &[ConfigKey] = browser_keys!(
     "management.",
-    set(
+    switch(
         "management.oauth_enabled",
-        "switch",
         "false",
         "offer the OAuth 2 login in the web UI",
-        |d, _, v| { store(&mut d.config.auth.oauth.browser_enabled, value::switch(v)) }
+        |d| &mut d.config.auth.oauth.browser_enabled
     ),
     set(
         "management.oauth_disable_basic_auth",
