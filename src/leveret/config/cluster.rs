@@ -8,7 +8,6 @@ pub(super) mod security;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use leveret_topology::{NodeProfile, NodeRole, SetRecord};
 
@@ -243,11 +242,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "seconds",
         "600",
         "time after which the replicas of an unreachable node are rebuilt on other nodes",
-        |d, _, v| {
-            let seconds = value::number(v, 1, u64::MAX)?;
-            d.config.failure_timeouts.replicas = Duration::from_secs(seconds);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.failure_timeouts.replicas, value::seconds(v, 1, u64::MAX)?),
     ),
     set(
         "leveret.cluster.heartbeat",

@@ -7,9 +7,9 @@ use super::bucket::BucketDraft;
 use super::keys::auth::AuthDraft;
 use super::keys::declarations::DeclarationsDraft;
 use super::keys::defaults::VhostDefaultsDraft;
-use super::keys::logs;
 use super::keys::network::{AMQP, HTTP, MANAGEMENT, PROMETHEUS};
 use super::keys::users::name_from;
+use super::keys::{Numbered, logs};
 use super::otlp::OtlpDraft;
 use super::protocols::ProtocolsDraft;
 use super::secret::Passphrase;
@@ -30,7 +30,7 @@ pub struct ConfigDraft {
     pub(super) no_listeners: bool,
     pub(super) ignores_rabbitmq_data: bool,
     pub(super) tls_listeners: BTreeMap<String, String>,
-    pub(super) mechanisms: BTreeMap<(u64, String), Option<String>>,
+    pub(super) mechanisms: Numbered<Option<String>>,
     /// TLS settings, indexed by [`AMQP`], [`MANAGEMENT`], [`PROMETHEUS`] and [`HTTP`], followed by those of the web plugins.
     pub(super) tls: [TlsDraft; 7],
     pub(super) protocols: ProtocolsDraft,

@@ -2,6 +2,7 @@
 //! expected value.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use super::{ListenerOverride, LogLevel, Threshold};
 
@@ -130,6 +131,21 @@ pub fn within(read: Result<u64, Expected>, min: u64, max: u64) -> Result<u64, Ex
     }
 }
 
+/// Like [`own_bytes`], for a size from `min` to `max`.
+pub(super) fn size(value: &str, min: u64, max: u64) -> Result<u64, Expected> {
+    within(own_bytes(value), min, max)
+}
+
+/// A whole number of seconds from `min` to `max`.
+pub(super) fn seconds(value: &str, min: u64, max: u64) -> Result<Duration, Expected> {
+    number(value, min, max).map(Duration::from_secs)
+}
+
+/// A whole number of milliseconds from `min`, in 32 bits.
+pub(super) fn millis(value: &str, min: u32) -> Result<Duration, Expected> {
+    number_u32(value, min).map(|ms| Duration::from_millis(ms.into()))
+}
+
 /// Parses a duration of at least `min` milliseconds. As in RabbitMQ, it is a number of milliseconds, or numbers with units
 /// (`1w2d3h4m5s6ms`).
 ///
@@ -169,6 +185,10 @@ pub fn threshold(value: &str, max: f64) -> Result<Threshold, Expected> {
         }
         _ => Err("relative or absolute, and a value".to_owned()),
     }
+}
+
+pub(super) fn ip(value: &str) -> Result<IpAddr, Expected> {
+    value.parse().map_err(|_| "an IP address".to_owned())
 }
 
 /// Parses a port, `ip:port` or `localhost:port`. A port alone is combined with `ip`.

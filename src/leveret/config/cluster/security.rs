@@ -1,6 +1,7 @@
 //! The keys for the shared secret and for TLS between nodes.
 
 use crate::config::keys::{ConfigKey, assign, set, text};
+use crate::config::value;
 
 pub(in crate::config) static KEYS: &[ConfigKey] = &[
     set(
@@ -8,12 +9,7 @@ pub(in crate::config) static KEYS: &[ConfigKey] = &[
         "IP address",
         "",
         "the address of the inter-node listener, unless `leveret.cluster.listener` names one",
-        |d, _, v| {
-            assign(
-                &mut d.cluster.interface,
-                Some(v.parse().map_err(|_| "an IP address")?),
-            )
-        },
+        |d, _, v| assign(&mut d.cluster.interface, Some(value::ip(v)?)),
     ),
     set(
         "leveret.cluster.secret",

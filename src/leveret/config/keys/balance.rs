@@ -1,7 +1,5 @@
 //! The keys of load-based scheduling, failover and home zones.
 
-use std::time::Duration;
-
 use super::{ConfigKey, assign, set};
 use crate::config::cluster::zone_name;
 use crate::config::value;
@@ -33,10 +31,8 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "60",
         "time over which load is averaged; the controller's other periods are multiples of it",
         |d, _, v| {
-            assign(
-                &mut d.config.balance.window,
-                Duration::from_secs(value::number(v, 1, DAY_SECONDS)?),
-            )
+            d.config.balance.window = value::seconds(v, 1, DAY_SECONDS)?;
+            Ok(None)
         },
     ),
     set(
@@ -56,10 +52,8 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "64MiB",
         "amount per second that a broker set copies of a moving queue's backlog, at least 256 KiB",
         |d, _, v| {
-            assign(
-                &mut d.config.balance.move_rate,
-                value::within(value::own_bytes(v), 1 << 18, u64::MAX)?,
-            )
+            d.config.balance.move_rate = value::size(v, 1 << 18, u64::MAX)?;
+            Ok(None)
         },
     ),
     set(
@@ -68,8 +62,8 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "10",
         "time without a leader after which a broker set's queues take new messages in other sets; 0 turns failover off",
         |d, _, v| {
-            let seconds = value::number(v, 0, DAY_SECONDS)?;
-            d.config.balance.failover_after = (seconds > 0).then(|| Duration::from_secs(seconds));
+            let after = value::seconds(v, 0, DAY_SECONDS)?;
+            d.config.balance.failover_after = (!after.is_zero()).then_some(after);
             Ok(None)
         },
     ),

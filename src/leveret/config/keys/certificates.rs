@@ -30,9 +30,7 @@ pub(super) fn source(
 ) -> Result<Remark, Expected> {
     let new = match field {
         "path" => RevocationSource::Directory(value.into()),
-        "timeout" => {
-            RevocationSource::Http(Duration::from_millis(value::number_u32(value, 1)?.into()))
-        }
+        "timeout" => RevocationSource::Http(value::millis(value, 1)?),
         _ if value::one_of(value, &["dir", "http"])? == "dir" => {
             RevocationSource::Directory("".into())
         }

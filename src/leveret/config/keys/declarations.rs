@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::super::Config;
 use super::super::draft::{ConfigDraft, InvalidKey};
 use super::super::value::{self, Expected};
-use super::{ConfigKey, set, text};
+use super::{ConfigKey, assign, set, text};
 use leveret_http_queues::{DeclaredSnsTopic, DeclaredSqsQueue};
 use leveret_management::api::{ConfiguredAccessKey, check_key_id, check_key_secret};
 
@@ -67,16 +67,12 @@ impl DeclarationsDraft {
         let mut invalid = Vec::new();
         match (env(ID), env(SECRET)) {
             (Some(id), Some(secret)) => {
-                invalid.extend(
-                    check_key_id(&id)
-                        .err()
-                        .map(|expected| (ID, expected.to_string())),
-                );
-                invalid.extend(
-                    check_key_secret(&secret)
-                        .err()
-                        .map(|expected| (SECRET, expected.to_string())),
-                );
+                if let Err(expected) = check_key_id(&id) {
+                    invalid.push((ID, expected.to_string()));
+                }
+                if let Err(expected) = check_key_secret(&secret) {
+                    invalid.push((SECRET, expected.to_string()));
+                }
                 let key = self.key(FROM_ENVIRONMENT);
                 (key.id, key.secret) = (id, secret);
             }
@@ -233,10 +229,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "`Name=value,…` or JSON",
         "",
         "SQS attributes that are set on it at every start",
-        |d, n, v| {
-            draft(d).queue(n).attributes = attributes(v)?;
-            Ok(None)
-        },
+        |d, n, v| assign(&mut draft(d).queue(n).attributes, attributes(v)?),
     ),
     set(
         "leveret.http.queues.$n.dead_letter_queue",
@@ -270,20 +263,14 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "`Name=value,…` or JSON",
         "",
         "SNS attributes that are set on it at every start",
-        |d, n, v| {
-            draft(d).topic(n).attributes = attributes(v)?;
-            Ok(None)
-        },
+        |d, n, v| assign(&mut draft(d).topic(n).attributes, attributes(v)?),
     ),
     set(
         "leveret.http.topics.$n.queues",
         "names, separated by commas",
         "",
         "queues that subscribe to it, which are created too",
-        |d, n, v| {
-            draft(d).topic(n).queues = names(v, ',');
-            Ok(None)
-        },
+        |d, n, v| assign(&mut draft(d).topic(n).queues, names(v, ',')),
     ),
     set(
         "leveret.http.topics.$n.subscription_attributes",

@@ -2,20 +2,18 @@
 //!
 //! A rule consists of several lines whose keys share an ID. A pattern that is not set matches every name.
 
-use std::collections::BTreeMap;
-
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Remark, ignored, set, text};
+use super::{ConfigKey, Numbered, Remark, assign, ignored, position, set, some};
 use leveret_management::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefaults};
 use leveret_topology::{ApplyTo, Pattern};
 
 /// The rules read so far, ordered by ID: numeric IDs first, then the others alphabetically.
 #[derive(Debug, Default)]
 pub(in crate::config) struct VhostDefaultsDraft {
-    limits: BTreeMap<(u64, String), DefaultLimits>,
-    policies: BTreeMap<(u64, String), DefaultPolicy>,
-    users: BTreeMap<(u64, String), DefaultUser>,
+    limits: Numbered<DefaultLimits>,
+    policies: Numbered<DefaultPolicy>,
+    users: Numbered<DefaultUser>,
 }
 
 impl VhostDefaultsDraft {
@@ -33,10 +31,6 @@ const MATCH_ALL: &str = ".*";
 const IN_MEMORY: &str = "message bodies are always stored on disk, with a cache of fixed size";
 const MIRRORS: &str = "every durable queue is replicated the same way";
 
-fn id(name: &str) -> (u64, String) {
-    (name.parse().unwrap_or(u64::MAX), name.to_owned())
-}
-
 fn match_all() -> Pattern {
     Pattern::new(MATCH_ALL.to_owned())
 }
@@ -46,7 +40,7 @@ fn limits<'d>(d: &'d mut ConfigDraft, name: &str) -> &'d mut DefaultLimits {
         vhosts: match_all(),
         ..DefaultLimits::default()
     };
-    d.rules.limits.entry(id(name)).or_insert_with(new)
+    d.rules.limits.entry(position(name)).or_insert_with(new)
 }
 
 fn policy<'d>(d: &'d mut ConfigDraft, name: &str) -> &'d mut DefaultPolicy {
@@ -56,7 +50,7 @@ fn policy<'d>(d: &'d mut ConfigDraft, name: &str) -> &'d mut DefaultPolicy {
         queues: match_all(),
         ..DefaultPolicy::default()
     };
-    d.rules.policies.entry(id(name)).or_insert_with(new)
+    d.rules.policies.entry(position(name)).or_insert_with(new)
 }
 
 fn user<'d>(d: &'d mut ConfigDraft, name: &str) -> &'d mut DefaultUser {
@@ -66,7 +60,7 @@ fn user<'d>(d: &'d mut ConfigDraft, name: &str) -> &'d mut DefaultUser {
         permissions: [MATCH_ALL, MATCH_ALL, MATCH_ALL].map(str::to_owned),
         ..DefaultUser::default()
     };
-    d.rules.users.entry(id(name)).or_insert_with(new)
+    d.rules.users.entry(position(name)).or_insert_with(new)
 }
 
 pub(super) fn regex(value: &str) -> Result<String, Expected> {
@@ -75,8 +69,7 @@ pub(super) fn regex(value: &str) -> Result<String, Expected> {
 }
 
 fn pattern(field: &mut Pattern, value: &str) -> Result<Remark, Expected> {
-    *field = Pattern::new(regex(value)?);
-    Ok(None)
+    assign(field, Pattern::new(regex(value)?))
 }
 
 /// Sets a key in the policy's definition, replacing any earlier value.
@@ -220,37 +213,28 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "password",
         "",
         "password of the user when it is created; without it, password logins are refused",
-        |d, name, v| text(user(d, name).password.get_or_insert_default(), v),
+        |d, name, v| some(&mut user(d, name).password, v),
     ),
     set(
         "default_users.$name.configure",
         "regex",
         MATCH_ALL,
         "the user's configure permission in those vhosts",
-        |d, name, v| {
-            user(d, name).permissions[0] = regex(v)?;
-            Ok(None)
-        },
+        |d, name, v| assign(&mut user(d, name).permissions[0], regex(v)?),
     ),
     set(
         "default_users.$name.write",
         "regex",
         MATCH_ALL,
         "the user's write permission in those vhosts",
-        |d, name, v| {
-            user(d, name).permissions[1] = regex(v)?;
-            Ok(None)
-        },
+        |d, name, v| assign(&mut user(d, name).permissions[1], regex(v)?),
     ),
     set(
         "default_users.$name.read",
         "regex",
         MATCH_ALL,
         "the user's read permission in those vhosts",
-        |d, name, v| {
-            user(d, name).permissions[2] = regex(v)?;
-            Ok(None)
-        },
+        |d, name, v| assign(&mut user(d, name).permissions[2], regex(v)?),
     ),
     set(
         "default_users.$name.tags",

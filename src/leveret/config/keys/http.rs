@@ -7,21 +7,17 @@ use std::time::Duration;
 
 use ::http::{HeaderName, HeaderValue};
 
-use super::super::value::{self, Expected};
+use super::super::value::{self, Expected, ip};
 use super::network::{MANAGEMENT as M, PROMETHEUS as P};
 use super::{ConfigKey, HTTP_SERVER, Remark, assign, ignored, port, set, switch};
 use crate::config::ANY;
-use crate::config::draft::ConfigDraft;
+use crate::config::draft::{ConfigDraft, HttpListenerDraft};
 
 /// Upper bound for the body size limit, because a request body is buffered in memory.
 const BODY_CEILING_BYTES: u64 = 1 << 30;
 
 const HTTP_API: &str = "the HTTP API has no such option";
 const AGGREGATED_METRICS: &str = "the cost of aggregated metrics does not depend on the number of queues; RabbitMQ ignores it since 4.0";
-
-pub(super) fn ip(v: &str) -> Result<IpAddr, Expected> {
-    v.parse().map_err(|_| "an IP address".to_owned())
-}
 
 /// Sets an HTTP listener's port and address.
 pub(super) fn set_address(
@@ -30,11 +26,16 @@ pub(super) fn set_address(
 ) -> Result<Remark, Expected> {
     let address = value::address(v, ANY)?;
     let is_only_port = v.parse::<u16>().is_ok();
-    *field = (
-        Some(address.port()),
-        (!is_only_port).then_some(address.ip()),
-    );
-    Ok(None)
+    let ip = (!is_only_port).then_some(address.ip());
+    assign(field, (Some(address.port()), ip))
+}
+
+/// Sets the address of a listener without TLS, or disables it with `none`.
+pub(super) fn set_plain(listener: &mut HttpListenerDraft, v: &str) -> Result<Remark, Expected> {
+    match v {
+        "none" => assign(&mut listener.no_plain, true),
+        _ => set_address(&mut listener.plain, v),
+    }
 }
 
 /// Parses a URL path and removes trailing slashes, so the root is the empty string.
@@ -144,7 +145,7 @@ pub(super) static MANAGEMENT: &[ConfigKey] = &[
         "10000000",
         "maximum size of a request body",
         |d, _, v| {
-            let max = value::within(value::own_bytes(v), 1, BODY_CEILING_BYTES)?;
+            let max = value::size(v, 1, BODY_CEILING_BYTES)?;
             d.config.api.body_bytes_max = usize::try_from(max).unwrap_or(usize::MAX);
             Ok(None)
         },
@@ -312,13 +313,7 @@ pub(super) static PROMETHEUS: &[ConfigKey] = &[
         "none, or ip:port",
         "",
         "`prometheus.tcp.ip` and `.port` in one key; `none` disables the listener without TLS",
-        |d, _, v| match v {
-            "none" => {
-                d.web[P].no_plain = true;
-                Ok(None)
-            }
-            _ => set_address(&mut d.web[P].plain, v),
-        },
+        |d, _, v| set_plain(&mut d.web[P], v),
     ),
     set(
         "prometheus.listeners.tcp.$n",

@@ -7,7 +7,6 @@ use super::{ConfigKey, assign, ignored, set, switch};
 use keys::Remark;
 use leveret_base::Millis;
 use leveret_topology::UNLIMITED_LEASE;
-use std::time::Duration;
 
 pub(super) static KEYS: &[ConfigKey] = &[
     set(
@@ -94,7 +93,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "maximum size of a message body, at most 536870912",
         |d, _, v| {
             let max = leveret_base::limits::BODY_SIZE_CEILING_BYTES;
-            d.config.session.max_message_size = value::within(value::own_bytes(v), 1, max)?;
+            d.config.session.max_message_size = value::size(v, 1, max)?;
             Ok(None)
         },
     )
@@ -126,11 +125,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "ms",
         "60000",
         "time after which the unacknowledged deliveries of an unreachable node's clients are requeued",
-        |d, _, v| {
-            let timeout_ms = value::number(v, 1, u64::from(u32::MAX))?;
-            d.config.failure_timeouts.leases = Duration::from_millis(timeout_ms);
-            Ok(None)
-        },
+        |d, _, v| assign(&mut d.config.failure_timeouts.leases, value::millis(v, 1)?),
     ),
     set(
         "vm_memory_high_watermark.relative",
@@ -202,11 +197,9 @@ pub(super) static KEYS: &[ConfigKey] = &[
 ];
 
 fn channel_max(d: &mut ConfigDraft, _: &str, v: &str) -> Result<Remark, Expected> {
-    d.config.session.channel_max = value::number_u16(v)?;
-    Ok(None)
+    assign(&mut d.config.session.channel_max, value::number_u16(v)?)
 }
 
 fn max_connections(d: &mut ConfigDraft, _: &str, v: &str) -> Result<Remark, Expected> {
-    d.config.max_connections = value::limit(v)?;
-    Ok(None)
+    assign(&mut d.config.max_connections, value::limit(v)?)
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Effect, Remark, assign, ignored, set, text};
+use super::{ConfigKey, Effect, Remark, assign, ignored, set, some, text};
 use crate::config::source::decrypt_value;
 use leveret_base::erlang::ErlangTerm;
 use leveret_shovel::ShovelDefinition;
@@ -124,10 +124,8 @@ pub(super) static TLS: &[ConfigKey] = &[
         "verify_peer",
         "whether the other broker's certificate and name are verified; a parameter of the URI overrides each of these keys",
         |d, _, v| {
-            assign(
-                &mut d.config.link_tls.verify,
-                value::one_of(v, &["verify_peer", "verify_none"])? == "verify_peer",
-            )
+            let word = value::one_of(v, &["verify_peer", "verify_none"])?;
+            assign(&mut d.config.link_tls.verify, word == "verify_peer")
         },
     ),
     set(
@@ -170,7 +168,7 @@ pub(super) static TLS: &[ConfigKey] = &[
         "password",
         "",
         "password of that key",
-        |d, _, v| text(d.config.link_tls.password.insert(String::new()), v),
+        |d, _, v| some(&mut d.config.link_tls.password, v),
     ),
     set(
         "amqp_client.ssl_options.server_name_indication",

@@ -177,6 +177,5 @@ pub(super) static KEYS: &[ConfigKey] = &[
 ];
 
 fn level(d: &mut ConfigDraft, _: &str, v: &str) -> Result<Remark, Expected> {
-    d.config.log_level = value::level(v)?;
-    Ok(None)
+    assign(&mut d.config.log_level, value::level(v)?)
 }

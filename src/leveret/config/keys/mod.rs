@@ -25,6 +25,8 @@ mod queues;
 mod tier;
 pub(super) mod users;
 
+use std::collections::BTreeMap;
+
 pub(super) use self::links::FIXED as FIXED_LINK_TLS;
 use super::cluster;
 use super::draft::ConfigDraft;
@@ -282,6 +284,19 @@ pub(super) fn text(field: &mut String, value: &str) -> Result<Remark, Expected> 
     }
     value.clone_into(field);
     Ok(None)
+}
+
+/// Like [`text`], for an optional field.
+fn some(field: &mut Option<String>, value: &str) -> Result<Remark, Expected> {
+    text(field.insert(String::new()), value)
+}
+
+/// The entries of a numbered list, by their [`position`].
+pub(super) type Numbered<T> = BTreeMap<(u64, String), T>;
+
+/// Orders the names of a list: numbers first, then the others alphabetically.
+fn position(name: &str) -> (u64, String) {
+    (name.parse().unwrap_or(u64::MAX), name.to_owned())
 }
 
 #[cfg(test)]

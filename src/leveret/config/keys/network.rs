@@ -1,17 +1,23 @@
 //! Configuration keys for AMQP listeners and sockets, and the TLS keys of all listeners.
 
-use super::super::value;
+use super::super::value::{self, Expected};
 use super::certificates::revocation_keys;
-use super::{ConfigKey, HTTP_SERVER, TLS_REST, assign, ignored, set, switch};
+use super::{ConfigKey, HTTP_SERVER, Remark, TLS_REST, assign, ignored, set, switch};
 use leveret_base::Millis;
+use leveret_net::socket::SocketOptions;
 use leveret_net::tls::{TlsVersion, is_cipher};
 
-const CHOSEN_AUTOMATICALLY: &str = "Leveret chooses this value itself";
+pub(super) const CHOSEN_AUTOMATICALLY: &str = "Leveret chooses this value itself";
 const NO_RENEGOTIATION: &str = "rustls neither renegotiates nor falls back";
 const NO_SUCH_OPTION: &str = "rustls has no such option";
 /// RabbitMQ's socket options that have no row of their own.
 pub(super) const SOCKET_REST: &str = "buffer delay_send dontroute exit_on_close fd high_msgq_watermark high_watermark linger.on \
                                       linger.timeout low_msgq_watermark low_watermark port priority send_timeout send_timeout_close tos";
+
+pub(super) fn set_backlog(socket: &mut SocketOptions, v: &str) -> Result<Remark, Expected> {
+    socket.backlog = value::number_u16(v)?.clamp(1, i16::MAX.unsigned_abs());
+    Ok(None)
+}
 
 pub(super) static KEYS: &[ConfigKey] = &[
     set(
@@ -87,7 +93,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "count",
         "1024",
         "maximum number of connections waiting to be accepted",
-        |d, _, v| assign(&mut d.config.socket.backlog, value::number_u16(v)?.clamp(1, i16::MAX.unsigned_abs())),
+        |d, _, v| set_backlog(&mut d.config.socket, v),
     ),
     switch(
         "tcp_listen_options.nodelay",
@@ -136,10 +142,7 @@ macro_rules! tls_keys {
                 "file",
                 "",
                 "CA certificates, used to verify clients and to complete the server's chain",
-                |d, _, v| {
-                    d.tls[$at].options.authorities = Some(v.into());
-                    Ok(None)
-                },
+                |d, _, v| assign(&mut d.tls[$at].options.authorities, Some(v.into())),
             )
             .live(),
             set(
@@ -147,10 +150,7 @@ macro_rules! tls_keys {
                 "file",
                 "",
                 "server certificate (PEM), optionally followed by intermediate certificates",
-                |d, _, v| {
-                    d.tls[$at].options.certificate = Some(v.into());
-                    Ok(None)
-                },
+                |d, _, v| assign(&mut d.tls[$at].options.certificate, Some(v.into())),
             )
             .live(),
             set(
@@ -158,10 +158,7 @@ macro_rules! tls_keys {
                 "file",
                 "",
                 "private key of the server certificate (PEM)",
-                |d, _, v| {
-                    d.tls[$at].options.key = Some(v.into());
-                    Ok(None)
-                },
+                |d, _, v| assign(&mut d.tls[$at].options.key, Some(v.into())),
             )
             .live(),
             set(
@@ -169,10 +166,7 @@ macro_rules! tls_keys {
                 "text",
                 "",
                 "password of an encrypted private key (PKCS #8)",
-                |d, _, v| {
-                    d.tls[$at].options.password = Some(v.to_owned());
-                    Ok(None)
-                },
+                |d, _, v| assign(&mut d.tls[$at].options.password, Some(v.to_owned())),
             )
             .live(),
             set(

@@ -68,7 +68,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "the vhost of the exchange `amq.rabbitmq.event`, instead of `default_vhost`; setting it creates the exchange",
         |d, _, v| {
             d.config.event_exchange = true;
-            super::text(d.config.event_vhost.insert(String::new()), v)
+            super::some(&mut d.config.event_vhost, v)
         },
     ),
     set("shovel.shovels.$name", "Erlang term", "", "a static shovel, as in `advanced.config`", super::links::static_shovel), switch(

@@ -2,7 +2,9 @@
 
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Remark, TLS_LISTED, TLS_REST, assign, ignored, refused, set, switch, text};
+use super::{
+    ConfigKey, Remark, TLS_LISTED, TLS_REST, assign, ignored, refused, set, some, switch, text,
+};
 use leveret_amqp::{AMQPValue, LongString};
 use leveret_trace::CollectorEndpoint;
 
@@ -50,7 +52,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "name",
         "the name of its first node",
         "cluster name, until one is set with the CLI or the API",
-        |d, _, v| text(d.config.cluster_name.get_or_insert_default(), v),
+        |d, _, v| some(&mut d.config.cluster_name, v),
     ),
     set(
         "cluster_tags.$name",
@@ -137,10 +139,8 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "64MiB",
         "size of a log segment, 1 MiB to 1 GiB",
         |d, _, v| {
-            assign(
-                &mut d.config.segment_bytes,
-                value::within(value::own_bytes(v), 1 << 20, 1 << 30)?,
-            )
+            d.config.segment_bytes = value::size(v, 1 << 20, 1 << 30)?;
+            Ok(None)
         },
     ),
     set(
@@ -149,10 +149,8 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "256MiB",
         "amount of Raft log written between snapshots, at least 1 MiB",
         |d, _, v| {
-            assign(
-                &mut d.config.snapshot_every_bytes,
-                value::within(value::own_bytes(v), 1 << 20, u64::MAX)?,
-            )
+            d.config.snapshot_every_bytes = value::size(v, 1 << 20, u64::MAX)?;
+            Ok(None)
         },
     ),
     set(

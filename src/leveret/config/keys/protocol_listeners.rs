@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use super::super::protocols::{MQTT, STOMP, STREAM, WEB_AMQP, WEB_MQTT, WEB_STOMP};
-use super::super::value::{self, Expected};
-use super::http::{ip, set_address};
+use super::super::value::{self, Expected, ip};
+use super::http::set_address;
+use super::network::{CHOSEN_AUTOMATICALLY, set_backlog};
 use super::{ConfigKey, Remark, ignored, port, set, store, switch};
 use crate::config::draft::ConfigDraft;
 
-const CHOSEN_AUTOMATICALLY: &str = "Leveret chooses this value itself";
 const HTTP_TUNING: &str = "it tunes RabbitMQ's HTTP server, which Leveret does not use";
 
 fn disable(d: &mut ConfigDraft, (plugin, at): (usize, usize), v: &str) -> Result<Remark, Expected> {
@@ -37,12 +37,6 @@ fn set_web_listener(
         "none" => disable(d, (plugin, at), v),
         _ => set_address(&mut d.protocols.plugins[plugin].web[at], v),
     }
-}
-
-fn set_backlog(d: &mut ConfigDraft, plugin: usize, v: &str) -> Result<Remark, Expected> {
-    d.config.protocols.plugins[plugin].socket.backlog =
-        value::number_u16(v)?.clamp(1, i16::MAX.unsigned_abs());
-    Ok(None)
 }
 
 /// Defines the keys that all four plugins have, after the given ones.
@@ -92,7 +86,7 @@ macro_rules! tcp_keys {
                 "count",
                 "1024",
                 "maximum number of connections waiting to be accepted",
-                |d, _, v| set_backlog(d, $at, v),
+                |d, _, v| set_backlog(&mut d.config.protocols.plugins[$at].socket, v),
             ),
             switch(
                 concat!($prefix, ".tcp_listen_options.nodelay"),
@@ -154,12 +148,10 @@ fn header_value(v: &str) -> Result<Option<String>, Expected> {
 
 /// Parses a timeout in milliseconds, or `infinity`.
 pub(super) fn timeout(v: &str) -> Result<Duration, Expected> {
-    let max = u64::from(u32::MAX);
-    Ok(Duration::from_millis(if v == "infinity" {
-        max
-    } else {
-        value::number(v, 1, max)?
-    }))
+    match v {
+        "infinity" => Ok(Duration::from_millis(u32::MAX.into())),
+        _ => value::millis(v, 1),
+    }
 }
 
 macro_rules! web_keys {
@@ -210,9 +202,11 @@ macro_rules! web_keys {
                 "count",
                 "1024",
                 "maximum number of connections waiting to be accepted, on both listeners",
-                |d, _, v| set_backlog(d, $at, v),
+                |d, _, v| set_backlog(&mut d.config.protocols.plugins[$at].socket, v),
             ),
-            set(concat!($prefix, ".ssl.backlog"), "count", "1024", "the same as `tcp.backlog`", |d, _, v| set_backlog(d, $at, v)),
+            set(concat!($prefix, ".ssl.backlog"), "count", "1024", "the same as `tcp.backlog`", |d, _, v| {
+                set_backlog(&mut d.config.protocols.plugins[$at].socket, v)
+            }),
             set(
                 concat!($prefix, ".ws_path"),
                 "path",

@@ -1,9 +1,9 @@
 //! Configuration keys for the SQS, SNS and CMQ listener, and for push, e-mail and SMS delivery.
 
-use super::http::{ip, set_address};
+use super::http::set_plain;
 use super::network::HTTP as H;
 use super::{ConfigKey, assign, port, set, switch, text};
-use crate::config::value;
+use crate::config::value::ip;
 use leveret_pubsub::push::{is_sender, is_smtp_url};
 
 pub(super) static KEYS: &[ConfigKey] = &[
@@ -25,13 +25,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "none, or ip:port",
         "",
         "address and port in one key; `none` disables the listener without TLS",
-        |d, _, v| match v {
-            "none" => {
-                d.web[H].no_plain = true;
-                Ok(None)
-            }
-            _ => set_address(&mut d.web[H].plain, v),
-        },
+        |d, _, v| set_plain(&mut d.web[H], v),
     ),
     port(
         "leveret.http.ssl.port",
@@ -75,10 +69,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
             let host = url.strip_prefix("http://").or(url.strip_prefix("https://"));
             match host.is_some_and(|host| !host.is_empty() && !host.contains(['/', '?', '#', ' ']))
             {
-                true => {
-                    d.config.queues_http.public_url = Some(url.to_owned());
-                    Ok(None)
-                }
+                true => assign(&mut d.config.queues_http.public_url, Some(url.to_owned())),
                 false => Err("a URL without a path, such as https://queues.example.com".to_owned()),
             }
         },
@@ -146,11 +137,8 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "",
         "HTTP gateway to which text messages are posted; without it, SMS subscriptions are refused",
         |d, _, v| {
-            d.config
-                .sms
-                .set_url(v)
-                .map(|()| None)
-                .map_err(str::to_owned)
+            d.config.sms.set_url(v)?;
+            Ok(None)
         },
     ),
     set(
@@ -159,11 +147,8 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "",
         "a header of each request to that gateway, such as `leveret.sms.headers.Authorization`",
         |d, name, v| {
-            d.config
-                .sms
-                .set_header(name, v)
-                .map(|()| None)
-                .map_err(str::to_owned)
+            d.config.sms.set_header(name, v)?;
+            Ok(None)
         },
     ),
     set(
@@ -172,11 +157,8 @@ pub(super) static KEYS: &[ConfigKey] = &[
         r#"{"to":"{{number}}","text":"{{message}}"}"#,
         "body of each request to that gateway; `{{number}}`, `{{message}}` and `{{id}}` are replaced with escaped values",
         |d, _, v| {
-            d.config
-                .sms
-                .set_template(v)
-                .map(|()| None)
-                .map_err(str::to_owned)
+            d.config.sms.set_template(v)?;
+            Ok(None)
         },
     ),
 ];

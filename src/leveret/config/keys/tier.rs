@@ -1,7 +1,5 @@
 //! The keys of tiered storage.
 
-use std::time::Duration;
-
 use super::{ConfigKey, assign, set};
 use crate::config::value;
 use leveret_bucket::{BucketEncryption, ProxyUrl, is_plain_url};
@@ -139,12 +137,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "seconds",
         "3600",
         "age from which messages are uploaded",
-        |d, _, v| {
-            assign(
-                &mut d.config.tier.after,
-                Duration::from_secs(value::number(v, 0, SECONDS_MAX)?),
-            )
-        },
+        |d, _, v| assign(&mut d.config.tier.after, value::seconds(v, 0, SECONDS_MAX)?),
     ),
     set(
         "leveret.tier.disk_use",
@@ -164,14 +157,9 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "256MiB",
         "the most memory for messages that the node has fetched, at least 16 MiB; the memory budget may lower it",
         |d, _, v| {
-            assign(
-                &mut d.config.tier.cache_bytes,
-                value::within(
-                    value::own_bytes(v),
-                    leveret_control::TierOptions::CACHE_BYTES_MIN,
-                    u64::MAX,
-                )?,
-            )
+            let min = leveret_control::TierOptions::CACHE_BYTES_MIN;
+            d.config.tier.cache_bytes = value::size(v, min, u64::MAX)?;
+            Ok(None)
         },
     ),
     set(
@@ -180,10 +168,8 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "100MiB",
         "amount per second that the node uploads or recalls, at least 256 KiB",
         |d, _, v| {
-            assign(
-                &mut d.config.tier.upload_rate,
-                value::within(value::own_bytes(v), 1 << 18, u64::MAX)?,
-            )
+            d.config.tier.upload_rate = value::size(v, 1 << 18, u64::MAX)?;
+            Ok(None)
         },
     ),
     set(
@@ -192,10 +178,8 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "86400",
         "time for which an unused object stays in the bucket, at least 24",
         |d, _, v| {
-            assign(
-                &mut d.config.tier.delete_after,
-                Duration::from_secs(value::number(v, 24, SECONDS_MAX)?),
-            )
+            d.config.tier.delete_after = value::seconds(v, 24, SECONDS_MAX)?;
+            Ok(None)
         },
     ),
     set(

@@ -3,7 +3,7 @@
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
 use super::defaults::regex;
-use super::{ConfigKey, Remark, assign, ignored, set, text};
+use super::{ConfigKey, Remark, assign, ignored, position, set, text};
 use leveret_net::tls::{AlternativeName, NameFrom};
 use leveret_topology::Hashing;
 
@@ -47,21 +47,21 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "regex",
         ".*",
         "the default user's configure permission",
-        |d, _, v| pattern(&mut d.config.default_permissions[0], v),
+        |d, _, v| assign(&mut d.config.default_permissions[0], regex(v)?),
     ),
     set(
         "default_permissions.write",
         "regex",
         ".*",
         "the default user's write permission",
-        |d, _, v| pattern(&mut d.config.default_permissions[1], v),
+        |d, _, v| assign(&mut d.config.default_permissions[1], regex(v)?),
     ),
     set(
         "default_permissions.read",
         "regex",
         ".*",
         "the default user's read permission",
-        |d, _, v| pattern(&mut d.config.default_permissions[2], v),
+        |d, _, v| assign(&mut d.config.default_permissions[2], regex(v)?),
     ),
     set(
         "loopback_users",
@@ -157,8 +157,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "hash for passwords set with the API or the CLI; existing SHA-256, SHA-512 and MD5 hashes keep working",
         |d, _, v| match Hashing::from_name(v) {
             Some(hashing) if hashing != Hashing::Md5 => {
-                d.config.api.passwords.hashing = hashing;
-                Ok(None)
+                assign(&mut d.config.api.passwords.hashing, hashing)
             }
             _ => Err("rabbit_password_hashing_sha256 or rabbit_password_hashing_sha512".to_owned()),
         },
@@ -199,11 +198,6 @@ pub(super) static KEYS: &[ConfigKey] = &[
     ),
 ];
 
-fn pattern(field: &mut String, value: &str) -> Result<Remark, Expected> {
-    *field = regex(value)?;
-    Ok(None)
-}
-
 fn set_membership(list: &mut Vec<String>, name: &str, on: bool) -> Result<Remark, Expected> {
     list.retain(|other| other != name);
     if on {
@@ -213,7 +207,6 @@ fn set_membership(list: &mut Vec<String>, name: &str, on: bool) -> Result<Remark
 }
 
 fn mechanism(d: &mut ConfigDraft, name: &str, v: &str) -> Result<Remark, Expected> {
-    let order = name.parse().unwrap_or(u64::MAX);
     let offered = match v {
         "PLAIN" | "AMQPLAIN" | "ANONYMOUS" | "EXTERNAL" => Some(v.to_owned()),
         "RABBIT-CR-DEMO" => None,
@@ -222,13 +215,12 @@ fn mechanism(d: &mut ConfigDraft, name: &str, v: &str) -> Result<Remark, Expecte
     let remark = offered
         .is_none()
         .then_some("this is RabbitMQ's demonstration mechanism, which is not supported");
-    d.mechanisms.insert((order, name.to_owned()), offered);
+    d.mechanisms.insert(position(name), offered);
     Ok(remark)
 }
 
 fn anonymous(field: &mut Option<String>, value: &str) -> Result<Remark, Expected> {
-    *field = (value != "none").then(|| value.to_owned());
-    Ok(None)
+    assign(field, (value != "none").then(|| value.to_owned()))
 }
 
 /// Combines the three `ssl_cert_login_*` keys.

@@ -1,10 +1,10 @@
 //! Configuration keys for the LDAP backend.
 
-use super::{
-    Numbered, backend_tls_keys, ldap_query, position, request_time_limit, some, store, time_limit,
-};
+use super::{backend_tls_keys, ldap_query, request_time_limit, time_limit};
 use crate::config::draft::{ConfigDraft, InvalidKey};
-use crate::config::keys::{ConfigKey, Remark, set, switch, text};
+use crate::config::keys::{
+    ConfigKey, Numbered, Remark, assign, position, set, some, store, switch, text,
+};
 use crate::config::value::{self, Expected};
 use leveret_auth::{AuthSettings, BackendKind, LdapBind, SecretText};
 
@@ -58,15 +58,11 @@ fn server(d: &mut ConfigDraft, name: &str, value: &str) -> Result<Remark, Expect
 }
 
 fn bind_kind(d: &mut ConfigDraft, index: usize, value: &str) -> Result<Remark, Expected> {
-    let kind = value::one_of(value, &["as_user", "anon"])?;
-    store(
-        &mut d.auth.ldap.binds[index],
-        Ok(if kind == "anon" {
-            LdapBind::Anonymous
-        } else {
-            LdapBind::AsUser
-        }),
-    )
+    d.auth.ldap.binds[index] = match &*value::one_of(value, &["as_user", "anon"])? {
+        "anon" => LdapBind::Anonymous,
+        _ => LdapBind::AsUser,
+    };
+    Ok(None)
 }
 
 fn account(
@@ -80,15 +76,11 @@ fn account(
         LdapBind::Account(name, password) => (name, password),
         _ => (String::new(), SecretText::default()),
     };
-    text(
-        if is_password {
-            &mut password.0
-        } else {
-            &mut name
-        },
-        value,
-    )?;
-    store(bind, Ok(LdapBind::Account(name, password)))
+    match is_password {
+        true => text(&mut password.0, value)?,
+        false => text(&mut name, value)?,
+    };
+    assign(bind, LdapBind::Account(name, password))
 }
 
 fn access_query(d: &mut ConfigDraft, index: usize, value: &str) -> Result<Remark, Expected> {
@@ -164,11 +156,8 @@ pub(in crate::config::keys) static KEYS: &[ConfigKey] = &[
         "false",
         "log every bind and search, never with a password",
         |d, _, v| {
-            let level = value::one_of(v, &["false", "true", "network", "network_unsafe"]);
-            store(
-                &mut d.config.auth.ldap.logs_queries,
-                level.map(|level| level != "false"),
-            )
+            let level = value::one_of(v, &["false", "true", "network", "network_unsafe"])?;
+            assign(&mut d.config.auth.ldap.logs_queries, level != "false")
         },
     ),
     set(
@@ -286,7 +275,7 @@ pub(in crate::config::keys) static KEYS: &[ConfigKey] = &[
 /// RabbitMQ writes an unset value as `none`.
 fn optional(field: &mut Option<String>, value: &str) -> Result<Remark, Expected> {
     if value == "none" {
-        store(field, Ok(None))
+        assign(field, None)
     } else {
         some(field, value)
     }

@@ -4,22 +4,14 @@ pub(super) mod ldap;
 pub(super) mod ldap_query;
 pub(super) mod oauth;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::super::draft::{ConfigDraft, InvalidKey};
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Remark, ignored, set, store, switch};
+use super::{ConfigKey, Numbered, Remark, assign, ignored, position, set, some, store, switch};
 use leveret_auth::{AuthSettings, AuthTls, BackendKind, BackendPair};
 
 const BACKENDS: &str = "internal, oauth2, ldap, http, cache, internal_loopback";
-
-/// The entries of a numbered list, by their number and name.
-type Numbered<T> = BTreeMap<(u64, String), T>;
-
-fn position(name: &str) -> (u64, String) {
-    (name.parse().unwrap_or(u64::MAX), name.to_owned())
-}
 
 /// The keys whose values are combined when all have been read.
 #[derive(Debug, Default)]
@@ -74,17 +66,11 @@ impl AuthDraft {
     }
 }
 
-fn some(field: &mut Option<String>, value: &str) -> Result<Remark, Expected> {
-    super::text(field.insert(String::new()), value)
-}
-
 /// Parses milliseconds. `infinity` is `None`.
 fn time_limit(value: &str) -> Result<Option<Duration>, Expected> {
     match value {
         "infinity" => Ok(None),
-        _ => Ok(Some(Duration::from_millis(
-            value::number_u32(value, 1)?.into(),
-        ))),
+        _ => value::millis(value, 1).map(Some),
     }
 }
 
@@ -117,7 +103,7 @@ fn chain_entry(
 fn cached_backend(d: &mut ConfigDraft, role: usize, value: &str) -> Result<Remark, Expected> {
     match backend(value)? {
         Some(BackendKind::Cache) => Err("a backend other than the cache".to_owned()),
-        backend => store(&mut d.auth.cached[role], Ok(backend)),
+        backend => assign(&mut d.auth.cached[role], backend),
     }
 }
 
@@ -132,14 +118,12 @@ fn unknown_key(
 }
 
 fn verification(tls: &mut AuthTls, value: &str) -> Result<Remark, Expected> {
-    store(
-        &mut tls.accepts_any_server,
-        value::one_of(value, &["verify_peer", "verify_none"]).map(|word| word == "verify_none"),
-    )
+    let word = value::one_of(value, &["verify_peer", "verify_none"])?;
+    assign(&mut tls.accepts_any_server, word == "verify_none")
 }
 
 fn path(field: &mut Option<std::path::PathBuf>, value: &str) -> Result<Remark, Expected> {
-    store(field, Ok(Some(value.into())))
+    assign(field, Some(value.into()))
 }
 
 const TLS_FIXED: &str = "connections to a backend use TLS 1.2 or 1.3 with fixed options, and check the host name with wildcards";
@@ -249,12 +233,10 @@ fn url(d: &mut ConfigDraft, index: usize, value: &str) -> Result<Remark, Expecte
     let is_valid = value
         .parse()
         .is_ok_and(|url: http::Uri| matches!(url.scheme_str(), Some("http" | "https")));
-    store(
-        &mut d.config.auth.http.urls[index],
-        is_valid
-            .then(|| value.to_owned())
-            .ok_or_else(|| "an http or https URL".to_owned()),
-    )
+    match is_valid {
+        true => assign(&mut d.config.auth.http.urls[index], value.to_owned()),
+        false => Err("an http or https URL".to_owned()),
+    }
 }
 
 pub(super) static KEYS: &[ConfigKey] = &[
@@ -338,12 +320,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "ms",
         "15000",
         "how long a login or a permission is cached",
-        |d, _, v| {
-            store(
-                &mut d.config.auth.cache.ttl,
-                value::number_u32(v, 0).map(|ms| Duration::from_millis(ms.into())),
-            )
-        },
+        |d, _, v| store(&mut d.config.auth.cache.ttl, value::millis(v, 0)),
     ),
     switch(
         "auth_cache.cache_refusals",
@@ -359,10 +336,8 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "get",
         "how parameters are sent; `get` puts the password in the URL",
         |d, _, v| {
-            store(
-                &mut d.config.auth.http.post,
-                value::one_of(v, &["get", "post"]).map(|method| method == "post"),
-            )
+            let method = value::one_of(v, &["get", "post"])?;
+            assign(&mut d.config.auth.http.post, method == "post")
         },
     ),
     set(

@@ -5,9 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{Numbered, backend_tls_keys, position, some, store};
+use super::backend_tls_keys;
 use crate::config::draft::{ConfigDraft, InvalidKey};
-use crate::config::keys::{ConfigKey, Remark, ignored, set, switch};
+use crate::config::keys::{
+    ConfigKey, Numbered, Remark, assign, ignored, position, set, some, store, switch,
+};
 use crate::config::lookup::split_entry;
 use crate::config::value::{self, Expected};
 use leveret_auth::{
@@ -60,32 +62,28 @@ fn named<'a, T: Default>(
 }
 
 fn provider<'a>(d: &'a mut ConfigDraft, names: &str) -> &'a mut ProviderSettings {
-    named(
-        &mut d.config.auth.oauth.provider,
-        &mut d.config.auth.oauth.providers,
-        names,
-    )
+    let oauth = &mut d.config.auth.oauth;
+    named(&mut oauth.provider, &mut oauth.providers, names)
 }
 
 fn server<'a>(d: &'a mut ConfigDraft, names: &str) -> &'a mut ResourceServerSettings {
-    named(
-        &mut d.config.auth.oauth.server,
-        &mut d.config.auth.oauth.servers,
-        names,
-    )
+    let oauth = &mut d.config.auth.oauth;
+    named(&mut oauth.server, &mut oauth.servers, names)
 }
 
 fn browser<'a>(d: &'a mut ConfigDraft, names: &str) -> &'a mut BrowserLoginSettings {
-    named(
-        &mut d.config.auth.oauth.browser,
-        &mut d.config.auth.oauth.browsers,
-        names,
-    )
+    let oauth = &mut d.config.auth.oauth;
+    named(&mut oauth.browser, &mut oauth.browsers, names)
 }
 
 fn insert<T>(map: &mut BTreeMap<String, T>, names: &str, value: T) -> Result<Remark, Expected> {
     map.insert(split_entry(names).1.to_owned(), value);
     Ok(None)
+}
+
+/// Stores a switch in a field that has the opposite meaning.
+fn opposite(field: &mut bool, value: &str) -> Result<Remark, Expected> {
+    assign(field, !value::switch(value)?)
 }
 
 fn endpoint(
@@ -107,15 +105,9 @@ fn alias_part(
     value: &str,
 ) -> Result<Remark, Expected> {
     let (name, number) = split_entry(names);
-    some(
-        &mut d
-            .auth
-            .oauth
-            .aliases
-            .entry((name.to_owned(), number.to_owned()))
-            .or_default()[part],
-        value,
-    )
+    let key = (name.to_owned(), number.to_owned());
+    let entry = d.auth.oauth.aliases.entry(key).or_default();
+    some(&mut entry[part], value)
 }
 
 macro_rules! provider_keys {
@@ -235,10 +227,8 @@ macro_rules! resource_server_keys {
                 "",
                 "prefix of the scopes; by default the audience and a dot",
                 |d, n, v| {
-                    store(
-                        &mut server(d, n).scope_prefix,
-                        Ok(Some(if v == "\"\"" { "" } else { v }.to_owned())),
-                    )
+                    let prefix = if v == "\"\"" { "" } else { v };
+                    assign(&mut server(d, n).scope_prefix, Some(prefix.to_owned()))
                 },
             ),
             set(
@@ -302,7 +292,7 @@ macro_rules! browser_keys {
             $($more,)*
             set(concat!($prefix, "oauth_client_id"), "text", "", "the UI's client ID", |d, n, v| some(&mut browser(d, n).client_id, v)),
             set(concat!($prefix, "oauth_client_secret"), "password", "", "its secret, which stays on the node", |d, n, v| {
-                store(&mut browser(d, n).client_secret, Ok(Some(SecretText(v.to_owned()))))
+                assign(&mut browser(d, n).client_secret, Some(SecretText(v.to_owned())))
             }),
             set(concat!($prefix, "oauth_scopes"), "scopes", "", "the scopes to request; by default `openid profile`", |d, n, v| {
                 some(&mut browser(d, n).scopes, v)
@@ -334,24 +324,14 @@ pub(in crate::config::keys) static TOKENS: &[ConfigKey] = &[
         "switch",
         "true",
         "refuse tokens for another audience",
-        |d, _, v| {
-            store(
-                &mut d.config.auth.oauth.accepts_any_audience,
-                value::switch(v).map(|on| !on),
-            )
-        },
+        |d, _, v| opposite(&mut d.config.auth.oauth.accepts_any_audience, v),
     ),
     set(
         "auth_oauth2.require_exp",
         "switch",
         "true",
         "refuse tokens that never expire",
-        |d, _, v| {
-            store(
-                &mut d.config.auth.oauth.accepts_no_expiry,
-                value::switch(v).map(|on| !on),
-            )
-        },
+        |d, _, v| opposite(&mut d.config.auth.oauth.accepts_no_expiry, v),
     ),
     set(
         "leveret.auth.verify_issuer",
@@ -411,12 +391,7 @@ pub(in crate::config::keys) static BROWSER: &[ConfigKey] = browser_keys!(
         "switch",
         "true",
         "then hide the UI's password form",
-        |d, _, v| {
-            store(
-                &mut d.config.auth.oauth.browser_offers_password,
-                value::switch(v).map(|on| !on),
-            )
-        }
+        |d, _, v| opposite(&mut d.config.auth.oauth.browser_offers_password, v)
     )
 );
 
