@@ -259,17 +259,10 @@ impl Config {
     #[must_use]
     pub fn cluster_with_default_listener(&self) -> cluster::ClusterConfig {
         let mut cluster = self.cluster.clone();
-        if let Some(default) = self
-            .cluster
-            .default_listener
-            .clone()
-            .filter(|_| cluster.listener.is_none())
-        {
-            (cluster.listener, cluster.address, cluster.secret) = (
-                Some(default.listener),
-                Some(default.address),
-                default.secret,
-            );
+        if let (None, Some(default)) = (cluster.listener, cluster.default_listener.clone()) {
+            cluster.listener = Some(default.listener);
+            cluster.address = Some(default.address);
+            cluster.secret = default.secret;
         }
         cluster
     }

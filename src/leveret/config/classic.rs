@@ -29,7 +29,7 @@ pub struct ClassicSettings {
     pub assignments: Vec<Assignment>,
     /// Notes about the settings that are ignored.
     pub notes: Vec<Note>,
-    source: Option<Arc<str>>,
+    source: Arc<str>,
     line: usize,
 }
 
@@ -40,7 +40,7 @@ impl ClassicSettings {
     /// The text is not a list of applications and their settings.
     pub fn file(source: &str, text: &str) -> Result<Self, TermError> {
         let mut out = Self {
-            source: Some(Arc::from(source)),
+            source: Arc::from(source),
             ..Self::default()
         };
         let expected = |line| (line, "expected `[{rabbit, […]}].`".to_owned());
@@ -76,7 +76,7 @@ impl ClassicSettings {
     /// A value is not a valid term.
     pub fn arguments(source: &str, text: &str) -> Result<(Self, Option<String>), TermError> {
         let mut out = Self {
-            source: Some(Arc::from(source)),
+            source: Arc::from(source),
             ..Self::default()
         };
         // Some configurations escape the quotes as if for a shell.
@@ -98,27 +98,23 @@ impl ClassicSettings {
                 (Some(name), _) if name == "crypto" || is_known_application(name) => {
                     application = Some(name)
                 }
-                (Some(_), _) => {
+                _ if word.starts_with(['-', '+']) => {
                     out.add_note(word, ERLANG_RUNTIME_ARGUMENT);
                     application = None;
                 }
-                _ if word.starts_with('+') => {
-                    out.add_note(word, ERLANG_RUNTIME_ARGUMENT);
-                    application = None;
-                }
-                (None, Some(name)) => {
+                (_, Some(name)) => {
                     let value = reader.term(0)?;
                     out.add_setting(name, word.trim_matches('\''), &value);
                 }
                 // The value of an ignored argument.
-                (None, None) => {}
+                (_, None) => {}
             }
         }
     }
 
     fn place(&self) -> ConfigLocation {
         ConfigLocation {
-            source: self.source.clone().unwrap_or_else(|| Arc::from("")),
+            source: Arc::clone(&self.source),
             line: self.line,
         }
     }

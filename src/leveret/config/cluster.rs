@@ -423,8 +423,7 @@ impl ClusterDraft {
                 address
             }
         });
-        let secret = Some(config.secret.clone()).filter(|secret| !secret.is_empty());
-        let secret = secret.or(self.cookie.filter(|cookie| !cookie.is_empty()));
+        let secret = self.secret().cloned();
         // A node that lists only itself has no peer, and so needs no secret.
         if secret.is_none() && self.nodes.iter().all(|(_, node)| node == node_name) {
             config.peers.clear();
@@ -468,6 +467,12 @@ impl ClusterDraft {
         Ok(config)
     }
 
+    /// Returns the configured secret, or else the cookie.
+    fn secret(&self) -> Option<&String> {
+        let mut all = std::iter::once(&self.config.secret).chain(&self.cookie);
+        all.find(|secret| !secret.is_empty())
+    }
+
     /// Fills in the peers that the discovery backend yields. `port` is their default inter-node port.
     fn add_peers(
         &self,
@@ -493,13 +498,8 @@ impl ClusterDraft {
                 let port = config.listener.map_or(port, |listener| listener.port());
                 let addresses =
                     |hosts: Vec<String>| hosts.iter().map(|host| with_port(host, port)).collect();
-                let has_secret = !config.secret.is_empty()
-                    || self
-                        .cookie
-                        .as_ref()
-                        .is_some_and(|cookie| !cookie.is_empty());
                 match self.kubernetes.peer_hosts(node_name, self.target_size) {
-                    Ok(hosts) if has_secret => {
+                    Ok(hosts) if self.secret().is_some() => {
                         config.peers = addresses(hosts.peers);
                         config.extra_pods = Some(addresses(hosts.extra));
                     }

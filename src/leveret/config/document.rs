@@ -1,7 +1,5 @@
 //! Generates docs/configuration.md from the key tables. `leveret config docs` prints it, and a test checks that the file is current.
 
-use std::fmt::Write as _;
-
 use super::environment::{NO_EFFECT, VARIABLES};
 use super::keys::{CHAPTERS, ConfigKey, Effect};
 
@@ -48,8 +46,7 @@ changed key that needs a restart.
 pub fn markdown() -> String {
     let mut out = HEAD.to_owned();
     for (title, rows) in &CHAPTERS {
-        let chapter = chapter(title, rows);
-        out.push_str(&chapter);
+        out += &chapter(title, rows);
     }
     out.push_str(
         "\n## Protections that are refused\n\nWhere one of these keys has no effect, the node refuses to start with a value \
@@ -58,21 +55,18 @@ pub fn markdown() -> String {
     );
     for rule in super::protections::ALL {
         let (keys, values, why) = (rule.keys.replace(' ', "`, `"), rule.values, rule.why);
-        append(&mut out, format_args!("| {values} | `{keys}` | {why} |\n"));
+        out += &format!("| {values} | `{keys}` | {why} |\n");
     }
     out.push_str("\n## Environment\n\n| Variable | Description |\n| --- | --- |\n");
     for (name, about) in VARIABLES {
-        append(&mut out, format_args!("| `{name}` | {about} |\n"));
+        out += &format!("| `{name}` | {about} |\n");
     }
     out.push_str(
         "\nThese variables have no effect. The log and `leveret config check` report them, and any other `RABBITMQ_` variable that is not \
          read.\n\n| Variable, after `RABBITMQ_` | Reason |\n| --- | --- |\n",
     );
     for (why, names) in NO_EFFECT {
-        append(
-            &mut out,
-            format_args!("| `{}` | {why} |\n", names.replace(' ', "`, `")),
-        );
+        out += &format!("| `{}` | {why} |\n", names.replace(' ', "`, `"));
     }
     out.push_str(
         "\nAs with RabbitMQ's Docker images, the node refuses to start if one of these is set:\n\
@@ -80,13 +74,6 @@ pub fn markdown() -> String {
          `RABBITMQ_VM_MEMORY_HIGH_WATERMARK`, `RABBITMQ_SSL_*`, `RABBITMQ_MANAGEMENT_SSL_*`.\n",
     );
     out
-}
-
-fn append(out: &mut String, text: std::fmt::Arguments<'_>) {
-    // Writing to a `String` cannot fail.
-    if out.write_fmt(text).is_err() {
-        out.clear();
-    }
 }
 
 fn chapter(title: &str, rows: &[ConfigKey]) -> String {
@@ -102,19 +89,12 @@ fn chapter(title: &str, rows: &[ConfigKey]) -> String {
                     text => format!("`{text}`"),
                 };
                 let (unit, about) = (row.unit, row.about);
-                append(
-                    &mut supported,
-                    format_args!("| `{pattern}` | {unit} | {default} | {about} | {live} |\n"),
-                );
+                supported += &format!("| `{pattern}` | {unit} | {default} | {about} | {live} |\n");
             }
-            Effect::Ignored(reason) => append(
-                &mut others,
-                format_args!("| `{pattern}` | accepted, no effect | {reason} |\n"),
-            ),
-            Effect::Refused(reason) => append(
-                &mut others,
-                format_args!("| `{pattern}` | refused | {reason} |\n"),
-            ),
+            Effect::Ignored(reason) => {
+                others += &format!("| `{pattern}` | accepted, no effect | {reason} |\n")
+            }
+            Effect::Refused(reason) => others += &format!("| `{pattern}` | refused | {reason} |\n"),
         }
     }
     if !supported.is_empty() {

@@ -49,6 +49,8 @@ pub struct ProcessOptions {
     pub plugins: EnabledPlugins,
 }
 
+type Parser<T> = fn(&str) -> Result<T, value::Expected>;
+
 /// Collects errors in environment variables.
 struct EnvErrors<'a>(&'a mut Vec<ConfigError>);
 
@@ -56,6 +58,12 @@ impl EnvErrors<'_> {
     fn add(&mut self, name: &str, expected: &str) {
         let (name, expected) = (name.to_owned(), expected.to_owned());
         self.0.push(ConfigError::Environment { name, expected });
+    }
+
+    /// Returns the value of a variable, unless it is unset or invalid.
+    fn parse<T>(&mut self, env: &Env<'_>, name: &str, parse: Parser<T>) -> Option<T> {
+        let parsed = parse(&env(name)?);
+        parsed.inspect_err(|expected| self.add(name, expected)).ok()
     }
 }
 
@@ -129,20 +137,13 @@ pub(super) fn apply(
         ignores_rabbitmq_data: draft.ignores_rabbitmq_data,
         log_dir_is_specified: draft.log.folder != LogFileDraft::default().folder,
         log_dir: draft.log.folder.clone(),
-        max_open_files: max_open_files(env, &mut errors),
+        max_open_files: errors.parse(env, "RABBITMQ_MAX_OPEN_FILES", max_open_files),
         plugins,
     }
 }
 
-fn max_open_files(env: &Env<'_>, errors: &mut EnvErrors<'_>) -> Option<u64> {
-    let limit = env("RABBITMQ_MAX_OPEN_FILES")?
-        .parse()
-        .ok()
-        .filter(|limit| *limit > 0);
-    if limit.is_none() {
-        errors.add("RABBITMQ_MAX_OPEN_FILES", "a positive whole number");
-    }
-    limit
+fn max_open_files(text: &str) -> Result<u64, value::Expected> {
+    value::number(text, 1, u64::MAX).map_err(|_| "a positive whole number".to_owned())
 }
 
 /// Whether a variable has one of the values that RabbitMQ reads as true.
@@ -188,35 +189,24 @@ pub fn unread_variable_note(name: &str, value: &str) -> Option<Note> {
     })
 }
 
-fn note(key: &str, reason: &'static str) -> Note {
+/// Returns a note about the environment.
+pub(super) fn note(key: &str, reason: &'static str) -> Note {
     Note {
-        place: ConfigLocation {
-            source: "environment".into(),
-            line: 0,
-        },
+        place: ConfigLocation::new("environment", 0),
         key: key.to_owned(),
         why: reason,
     }
 }
 
 fn apply_addresses(draft: &mut ConfigDraft, env: &Env<'_>, errors: &mut EnvErrors<'_>) {
-    if let Some(port) = env("RABBITMQ_NODE_PORT") {
-        match value::number_u16(&port) {
-            Ok(port) => draft.node_port = port,
-            Err(expected) => errors.add("RABBITMQ_NODE_PORT", &expected),
-        }
+    if let Some(port) = errors.parse(env, "RABBITMQ_NODE_PORT", value::number_u16) {
+        draft.node_port = port;
     }
-    if let Some(ip) = env("RABBITMQ_NODE_IP_ADDRESS") {
-        match ip.parse() {
-            Ok(ip) => draft.node_ip = ip,
-            Err(_) => errors.add("RABBITMQ_NODE_IP_ADDRESS", "an IP address"),
-        }
+    if let Some(ip) = errors.parse(env, "RABBITMQ_NODE_IP_ADDRESS", value::ip) {
+        draft.node_ip = ip;
     }
-    if let Some(port) = env("RABBITMQ_DIST_PORT") {
-        match value::number_u16(&port) {
-            Ok(port) => draft.cluster.port = Some(port),
-            Err(expected) => errors.add("RABBITMQ_DIST_PORT", &expected),
-        }
+    if let Some(port) = errors.parse(env, "RABBITMQ_DIST_PORT", value::number_u16) {
+        draft.cluster.port = Some(port);
     }
 }
 

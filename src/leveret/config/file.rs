@@ -17,6 +17,13 @@ pub struct ConfigLocation {
     pub line: usize,
 }
 
+impl ConfigLocation {
+    pub(super) fn new(source: &str, line: usize) -> Self {
+        let source = source.into();
+        Self { source, line }
+    }
+}
+
 impl fmt::Display for ConfigLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.line {

@@ -28,8 +28,6 @@ const VARIABLE_KEYS: [(&str, &str); 6] = [
     ("RABBITMQ_MNESIA_DIR", "leveret.data_dir"),
     ("RABBITMQ_LOG_BASE", "log.dir"),
 ];
-/// Suffixes of keys that set the same threshold in two ways. The one that is set last applies.
-const THRESHOLD_SUFFIXES: [&str; 2] = [".relative", ".absolute"];
 
 /// The source of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,6 +112,15 @@ impl Source {
     }
 }
 
+/// Returns the key that sets the same threshold in another way. The one that is set last applies.
+fn other_form(key: &str) -> Option<String> {
+    match key.rsplit_once('.')? {
+        (stem, "relative") => Some(format!("{stem}.absolute")),
+        (stem, "absolute") => Some(format!("{stem}.relative")),
+        _ => None,
+    }
+}
+
 /// Returns the table row for a key or for a key pattern.
 fn row(key: &str) -> Option<&'static ConfigKey> {
     let named = all().find(|row| row.pattern == key);
@@ -180,17 +187,12 @@ impl EffectiveConfig {
         let keys: Vec<&str> = self.0.keys().map(String::as_str).collect();
         let patterns = keys.iter().filter_map(|key| Some(find(key)?.0.pattern));
         let patterns: Vec<&str> = patterns.collect();
-        let other_form = |pattern: &str| {
-            let [a, b] = THRESHOLD_SUFFIXES;
-            let other = match (pattern.strip_suffix(a), pattern.strip_suffix(b)) {
-                (Some(stem), _) => format!("{stem}{b}"),
-                (_, Some(stem)) => format!("{stem}{a}"),
-                _ => return false,
-            };
-            patterns.contains(&other.as_str())
+        let is_set = |pattern: &str| {
+            patterns.contains(&pattern)
+                || other_form(pattern).is_some_and(|other| patterns.contains(&other.as_str()))
         };
         let rows = all().filter(|row| matches!(row.effect, Effect::Set(_)));
-        let unset = rows.filter(|row| !patterns.contains(&row.pattern) && !other_form(row.pattern));
+        let unset = rows.filter(|row| !is_set(row.pattern));
         for row in unset.collect::<Vec<_>>() {
             self.insert_setting(row.pattern, row.default, Source::Default);
         }
@@ -208,13 +210,8 @@ impl EffectiveConfig {
 
     /// Records a value set by a CLI command. It lasts until the next reload or restart.
     pub fn command(&mut self, key: &str, value: &str) {
-        for (form, other) in [
-            (THRESHOLD_SUFFIXES[0], THRESHOLD_SUFFIXES[1]),
-            (THRESHOLD_SUFFIXES[1], THRESHOLD_SUFFIXES[0]),
-        ] {
-            if let Some(stem) = key.strip_suffix(form) {
-                self.0.remove(&format!("{stem}{other}"));
-            }
+        if let Some(other) = other_form(key) {
+            self.0.remove(&other);
         }
         self.insert_setting(key, value, Source::Command);
     }

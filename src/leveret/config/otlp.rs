@@ -6,8 +6,8 @@
 use percent_encoding::percent_decode_str;
 
 use super::draft::InvalidKey;
-use super::environment::Env;
-use super::file::{ConfigError, ConfigLocation};
+use super::environment::{self, Env};
+use super::file::ConfigError;
 use super::source::Note;
 use super::value::Expected;
 use leveret_net::tls::TlsClientOptions;
@@ -70,11 +70,7 @@ impl OtlpDraft {
         notes: &mut Vec<Note>,
         problems: &mut Vec<ConfigError>,
     ) {
-        let mut note = |key, why| {
-            let (source, line) = ("environment".into(), 0);
-            let place = ConfigLocation { source, line };
-            notes.push(Note { place, key, why });
-        };
+        let mut note = |name: String, why| notes.push(environment::note(&name, why));
         let mut fail = |name, expected| problems.push(ConfigError::Environment { name, expected });
         if let Some((name, why)) = disabling_variable(env) {
             return note(name, why);

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 
 use super::classic::ClassicSettings;
-use super::environment::{Env, SERVER_ARGUMENTS};
+use super::environment::{Env, SERVER_ARGUMENTS, note};
 use super::file::{Assignment, ConfigError, ConfigLocation, Statement, statements};
 use super::references;
 use super::source::{Note, Sources};
@@ -110,14 +110,10 @@ impl FileSettings {
         let mut advanced = path.map(PathBuf::from).into_iter().chain(with_extension);
         match (advanced.find(|path| path.is_file()), named) {
             (Some(path), _) => files.terms.push(path),
-            (None, Some(path)) => self.notes.push(Note {
-                place: ConfigLocation {
-                    source: "environment".into(),
-                    line: 0,
-                },
-                key: format!("RABBITMQ_ADVANCED_CONFIG_FILE={path}"),
-                why: "there is no such file",
-            }),
+            (None, Some(path)) => {
+                let key = format!("RABBITMQ_ADVANCED_CONFIG_FILE={path}");
+                self.notes.push(note(&key, "there is no such file"));
+            }
             (None, None) => {}
         }
         let named = env("RABBITMQ_CONFIG_FILES");
@@ -138,8 +134,7 @@ impl FileSettings {
     }
 
     fn add_syntax_error(&mut self, source: &str, (line, why): TermError) {
-        let source = source.into();
-        let place = ConfigLocation { source, line };
+        let place = ConfigLocation::new(source, line);
         self.problems.push(ConfigError::Syntax { place, why });
     }
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use super::draft::ConfigDraft;
+use super::draft::{ConfigDraft, InvalidKey};
 use super::environment::{self, Env, EnvFile, ProcessOptions};
 use super::file::{Assignment, ConfigError, ConfigErrors, ConfigLocation};
 use super::in_force::EffectiveConfig;
@@ -105,16 +105,8 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
     let process = environment::apply(&mut draft, env, &mut notes, &mut problems);
     draft.otlp.apply_environment(env, &mut notes, &mut problems);
     draft.bucket.apply_environment(env);
-    for (name, expected) in draft.declarations.apply_environment(env) {
-        let place = ConfigLocation {
-            source: "environment".into(),
-            line: 0,
-        };
-        problems.push(ConfigError::BadValue {
-            place,
-            key: name.to_owned(),
-            expected,
-        });
+    for invalid in draft.declarations.apply_environment(env) {
+        problems.push(bad_value("environment", invalid));
     }
     if let (Some(base), None, None) = (
         env("RABBITMQ_MNESIA_BASE"),
@@ -136,21 +128,9 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
             .collect();
         draft.no_listeners = false;
     }
-    let mut config = match draft.finish() {
-        Ok(config) => config,
-        Err((key, expected)) => {
-            let place = ConfigLocation {
-                source: "configuration".into(),
-                line: 0,
-            };
-            let key = key.to_owned();
-            return Err(ConfigErrors(vec![ConfigError::BadValue {
-                place,
-                key,
-                expected,
-            }]));
-        }
-    };
+    let finished = draft.finish();
+    let mut config =
+        finished.map_err(|invalid| ConfigErrors(vec![bad_value("configuration", invalid)]))?;
     if let Some(dir) = &sources.data_dir {
         config.data_dir.clone_from(dir);
     }
@@ -185,6 +165,15 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
         in_force,
         process,
     })
+}
+
+/// Returns the error for a key or a variable that has no line in its `source`.
+fn bad_value(source: &str, (key, expected): InvalidKey) -> ConfigError {
+    ConfigError::BadValue {
+        place: ConfigLocation::new(source, 0),
+        key: key.to_owned(),
+        expected,
+    }
 }
 
 pub(super) fn host_name() -> Option<String> {
@@ -266,14 +255,15 @@ fn assign(
             });
             continue;
         };
+        let invalid = |expected: Expected| ConfigError::BadValue {
+            place: setting.place.clone(),
+            key: setting.key.clone(),
+            expected,
+        };
         let value = match decrypt_value(draft, value) {
             Ok(value) => value,
             Err(expected) => {
-                problems.push(ConfigError::BadValue {
-                    place,
-                    key,
-                    expected,
-                });
+                problems.push(invalid(expected));
                 continue;
             }
         };
@@ -284,16 +274,10 @@ fn assign(
                     problems.extend(ignore(place, key, why))
                 }
                 Ok(Some(why)) => notes.push(Note { place, key, why }),
-                Err(expected) if is_double_quoted(&value) => problems.push(ConfigError::BadValue {
-                    place,
-                    key,
-                    expected: format!("{expected} ({DOUBLE_QUOTES})"),
-                }),
-                Err(expected) => problems.push(ConfigError::BadValue {
-                    place,
-                    key,
-                    expected,
-                }),
+                Err(expected) if is_double_quoted(&value) => {
+                    problems.push(invalid(format!("{expected} ({DOUBLE_QUOTES})")))
+                }
+                Err(expected) => problems.push(invalid(expected)),
             },
             Effect::Ignored(why) => problems.extend(ignore(place, key, why)),
             Effect::Refused(why) => problems.push(ConfigError::Refused { place, key, why }),
