@@ -430,12 +430,7 @@ fn acquire_lock(lock: &File, path: &Path, timeout: Duration) -> Result<(), Ident
                 let dir = path.parent().unwrap_or(path);
                 return Err(IdentityError::InUse(dir.to_owned()));
             }
-            Err(TryLockError::Error(error)) => {
-                return Err(IdentityError::Io {
-                    path: path.to_owned(),
-                    error,
-                });
-            }
+            Err(TryLockError::Error(error)) => return Err(io_error(path)(error)),
         }
     }
 }

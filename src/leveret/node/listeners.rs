@@ -55,6 +55,15 @@ fn load_for_expiry_monitoring(options: &TlsOptions) -> Option<Arc<TlsServer>> {
     Some(Arc::new(read.ok()?))
 }
 
+/// Loads a listener's certificates. `what` is the prefix of its configuration keys.
+pub(super) fn load_tls(
+    what: &'static str,
+    options: &TlsOptions,
+) -> Result<Arc<TlsServer>, NodeError> {
+    let server = TlsServer::new(options).map_err(|error| NodeError::Tls { what, error })?;
+    Ok(Arc::new(server))
+}
+
 impl TlsServers {
     /// Loads the listeners' certificates. Also checks those of the span exporter, so that unusable ones stop the start too.
     fn new(config: &Config) -> Result<Self, NodeError> {
@@ -62,16 +71,11 @@ impl TlsServers {
             let what = "leveret.otlp.ssl";
             return Err(NodeError::Tls { what, error });
         }
-        let served = |wanted: &str| -> Result<_, NodeError> {
-            let Some((prefix, options)) = config.served().find(|(prefix, _)| *prefix == wanted)
-            else {
-                return Ok(None);
-            };
-            let server = TlsServer::new(options).map_err(|error| NodeError::Tls {
-                what: prefix,
-                error,
-            })?;
-            Ok(Some(Arc::new(server)))
+        let served = |wanted: &str| {
+            let found = config.served().find(|(prefix, _)| *prefix == wanted);
+            found
+                .map(|(prefix, options)| load_tls(prefix, options))
+                .transpose()
         };
         Ok(Self {
             amqp: served("ssl_options")?,
@@ -324,27 +328,20 @@ impl BoundListeners {
                 Arc::clone(&queues).serve(listener, scheme),
             );
         }
-        for (address, socket) in self.plain {
-            let socket = listen(address, &socket)?;
-            tracing::info!("started TCP listener on {address}");
-            let entry = self.entry.clone();
-            front.spawn(
-                "listener",
-                accept(Arc::clone(node), socket, entry, Arc::clone(amqp)),
-            );
-        }
-        for (address, socket) in self.with_tls {
-            let socket = listen(address, &socket)?;
-            tracing::info!("started TLS (SSL) listener on {address}");
-            let tls = self.tls.amqp.clone();
-            let entry = ListenerOptions {
-                tls,
-                ..self.entry.clone()
-            };
-            front.spawn(
-                "listener",
-                accept(Arc::clone(node), socket, entry, Arc::clone(amqp)),
-            );
+        let with_tls = ListenerOptions {
+            tls: self.tls.amqp.clone(),
+            ..self.entry.clone()
+        };
+        for (kind, sockets, entry) in [
+            ("TCP", self.plain, self.entry),
+            ("TLS (SSL)", self.with_tls, with_tls),
+        ] {
+            for (address, socket) in sockets {
+                let socket = listen(address, &socket)?;
+                tracing::info!("started {kind} listener on {address}");
+                let task = accept(Arc::clone(node), socket, entry.clone(), Arc::clone(amqp));
+                front.spawn("listener", task);
+            }
         }
         if serves_http_queues && let Some(command) = first_access_key_hint(node) {
             tracing::info!(

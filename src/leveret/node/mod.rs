@@ -70,7 +70,7 @@ pub use legacy::ConversionError;
 use listeners::{BoundListeners, HttpServices, TlsServers};
 pub use membership::{join, leave};
 use options::{names, push_options, trace_options};
-pub use peers::{peer_security, peer_tls};
+pub use peers::peer_security;
 use protocols::{BoundPlugin, ProtocolServers};
 use store::reserve_bytes;
 
@@ -180,10 +180,8 @@ impl Running {
         let named = config.cluster.peers.iter().chain(&config.cluster.join);
         let named = (named.cloned().collect(), config.cluster.dns.clone());
         let (mut identity, is_unused) = membership::open_identity(&mut config, &data_dir)?;
-        control.listen().map_err(|error| {
-            let path = config.data_dir.join(SOCKET);
-            NodeError::Identity(IdentityError::Io { path, error })
-        })?;
+        let listening = control.listen();
+        listening.map_err(|error| io_error(&config.data_dir.join(SOCKET), error))?;
         let bound_listeners = BoundListeners::open(&config)?;
         let bound_plugins = BoundPlugin::open_enabled(&config)?;
         let tls = Arc::clone(&bound_listeners.tls);

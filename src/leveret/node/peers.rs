@@ -1,14 +1,12 @@
 //! The node's inter-node listener and credentials.
 
-use std::path::PathBuf;
-
 use tokio::net::TcpListener;
 
 use super::NodeError;
 use super::identity::StoredIdentity;
 use super::listeners::bind;
 use crate::config::Config;
-use leveret_control::peer::{PeerSecurity, PeerTls};
+use leveret_control::peer::PeerSecurity;
 use leveret_net::socket::SocketOptions;
 use leveret_net::tls::{InterNodeTls, TlsError};
 
@@ -86,25 +84,4 @@ pub(super) fn open(
             Ok((socket?, security))
         }
     }
-}
-
-/// Reads the inter-node TLS files, if they are configured.
-///
-/// # Errors
-/// [`NodeError::PeerTls`].
-pub fn peer_tls(files: &[Option<PathBuf>; 3]) -> Result<Option<PeerTls>, NodeError> {
-    let [Some(ca), Some(certificate), Some(key)] = files else {
-        return Ok(None);
-    };
-    let read = |path: &PathBuf| {
-        std::fs::read(path).map_err(|error| NodeError::PeerTls {
-            path: path.clone(),
-            error,
-        })
-    };
-    Ok(Some(PeerTls {
-        ca: read(ca)?,
-        certificate: read(certificate)?,
-        key: read(key)?,
-    }))
 }

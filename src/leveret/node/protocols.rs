@@ -19,7 +19,7 @@ use leveret_stomp::StompSettings;
 use leveret_transport::{ListenerOptions, accept};
 
 use super::NodeError;
-use super::listeners::{bind_socket, listen};
+use super::listeners::{bind_socket, listen, load_tls};
 use crate::config::Config;
 use crate::config::protocols::ProtocolPlugin;
 
@@ -34,14 +34,8 @@ pub struct BoundPlugin {
 impl BoundPlugin {
     fn open(plugin: &ProtocolPlugin) -> Result<Self, NodeError> {
         let tls = (!plugin.addresses[1].is_empty())
-            .then(|| TlsServer::new(&plugin.tls))
-            .transpose();
-        let tls = tls
-            .map_err(|error| NodeError::Tls {
-                what: plugin.tls_prefix,
-                error,
-            })?
-            .map(Arc::new);
+            .then(|| load_tls(plugin.tls_prefix, &plugin.tls))
+            .transpose()?;
         let mut sockets = Vec::new();
         for (addresses, uses_tls) in plugin.addresses.iter().zip([false, true]) {
             for address in addresses {

@@ -60,26 +60,12 @@ pub fn start(config: &Config, tail: Arc<LogTail>) -> Result<(), TelemetryError> 
     let sinks = SINKS.get().ok_or(TelemetryError::NotStarted)?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(sinks);
-    let (set, reload_filter): (_, FilterReloader) = match config.log_format {
-        LogFormat::Plain => {
-            let builder = builder.event_format(PlainFormat).with_filter_reloading();
-            let handle = builder.reload_handle();
-            (
-                builder.try_init(),
-                Box::new(move |filter| handle.reload(filter).is_ok()),
-            )
-        }
-        LogFormat::Json => {
-            let builder = builder.event_format(JsonFormat).with_filter_reloading();
-            let handle = builder.reload_handle();
-            (
-                builder.try_init(),
-                Box::new(move |filter| handle.reload(filter).is_ok()),
-            )
-        }
-    };
-    set.map_err(|_| TelemetryError::AlreadySet)?;
+        .with_writer(sinks)
+        .event_format(config.log_format)
+        .with_filter_reloading();
+    let handle = builder.reload_handle();
+    let reload_filter: FilterReloader = Box::new(move |filter| handle.reload(filter).is_ok());
+    builder.try_init().map_err(|_| TelemetryError::AlreadySet)?;
     RELOAD_FILTER
         .set(reload_filter)
         .map_err(|_| TelemetryError::AlreadySet)
@@ -193,11 +179,6 @@ fn filter(config: &Config) -> Result<EnvFilter, TelemetryError> {
     EnvFilter::try_new(&directives).map_err(|_| TelemetryError::Category(directives))
 }
 
-/// RabbitMQ's plain text format.
-struct PlainFormat;
-/// One JSON object per line.
-struct JsonFormat;
-
 fn level_name(level: Level) -> &'static str {
     match level {
         Level::ERROR => "error",
@@ -293,7 +274,7 @@ fn write_json_string(text: &str, out: &mut dyn fmt::Write) -> fmt::Result {
     out.write_char('"')
 }
 
-impl<S, N> FormatEvent<S, N> for PlainFormat
+impl<S, N> FormatEvent<S, N> for LogFormat
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -304,27 +285,12 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        EventFields::of(event).write_plain(
-            SystemTime::now(),
-            *event.metadata().level(),
-            &mut writer,
-        )
-    }
-}
-
-impl<S, N> FormatEvent<S, N> for JsonFormat
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
-{
-    fn format_event(
-        &self,
-        _: &FmtContext<'_, S, N>,
-        mut writer: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
-        let about = (*event.metadata().level(), event.metadata().target());
-        EventFields::of(event).write_json(SystemTime::now(), about, &mut writer)
+        let (fields, now) = (EventFields::of(event), SystemTime::now());
+        let (level, target) = (*event.metadata().level(), event.metadata().target());
+        match self {
+            Self::Plain => fields.write_plain(now, level, &mut writer),
+            Self::Json => fields.write_json(now, (level, target), &mut writer),
+        }
     }
 }
 
