@@ -8,7 +8,7 @@ use super::inspect::{active_alarms, describe_alarm, local_node_name};
 use super::listener_checks::{
     check_port_connectivity, check_port_listener, check_protocol_listener,
 };
-use super::output::{CommandFailure, CommandOutput, exit};
+use super::output::{CommandFailure, CommandOutput, check_result, exit};
 use super::spec::{BOTH, CommandSpec, DIAG, QUEUES, UPGRADE, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
@@ -157,20 +157,6 @@ pub static COMMANDS: &[CommandSpec] = &[
         metadata_store_status,
     ),
 ];
-
-/// Builds a check's result: the output on success, and exit code 69 otherwise.
-pub fn check_result(
-    success: bool,
-    text: String,
-    value: Value,
-) -> Result<CommandOutput, CommandFailure> {
-    if success {
-        return Ok(CommandOutput::TextAndJson(text, value));
-    }
-    let mut failure = CommandFailure::error(exit::UNAVAILABLE, text);
-    failure.json = Some(value);
-    Err(failure)
-}
 
 fn ping(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();

@@ -6,9 +6,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::call::Invocation;
-use super::checks::check_result;
 use super::inspect::listeners;
-use super::output::{CommandFailure, CommandOutput, exit};
+use super::output::{CommandFailure, CommandOutput, check_result, exit};
 
 /// Timeout for connecting to one port.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

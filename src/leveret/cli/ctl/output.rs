@@ -107,6 +107,20 @@ pub enum CommandOutput {
     Json(Value),
 }
 
+/// Builds a check's result: the output on success, and exit code 69 otherwise.
+pub fn check_result(
+    success: bool,
+    text: String,
+    value: Value,
+) -> Result<CommandOutput, CommandFailure> {
+    if success {
+        return Ok(CommandOutput::TextAndJson(text, value));
+    }
+    let mut failure = CommandFailure::error(exit::UNAVAILABLE, text);
+    failure.json = Some(value);
+    Err(failure)
+}
+
 /// The format selected with `--formatter`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OutputFormat {

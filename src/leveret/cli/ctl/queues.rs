@@ -5,10 +5,9 @@ use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
 use super::call::{Invocation, api_failure, decode_body, no_vhost};
-use super::checks::check_result;
 use super::client::api_path;
 use super::listing::{connections, running_nodes};
-use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::output::{CommandFailure, CommandOutput, Rows, check_result, exit};
 use super::spec::{CTL, CommandSpec, DIAG, QUEUES, STREAMS, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
