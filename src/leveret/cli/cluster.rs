@@ -11,7 +11,6 @@ use leveret::config::Config;
 use leveret_api_types::control::{ClusterCommandOutput, Phase};
 
 use super::ctl::client::{ControlClient, decode};
-use super::message::success_body;
 use super::operator;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,7 +54,7 @@ fn send(
         && !(matches!(request, PeerRequest::Recover(_))
             && reply.error().not_serving() == Some(Phase::Booting))
     {
-        let output: ClusterCommandOutput = decode(&success_body(reply)?)?;
+        let output: ClusterCommandOutput = decode(&reply.into_body()?)?;
         let response = output
             .status
             .map_or(PeerResponse::Text(output.text), PeerResponse::Status);

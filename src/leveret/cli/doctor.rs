@@ -4,12 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use leveret_api_types::control::{NodeStatus, Phase};
+use leveret_api_types::control::Phase;
 use leveret_api_types::doctor::{DoctorReport, Finding, FindingKind, OutageSummary, Severity};
 use serde_json::json;
 
-use super::ctl::client::{ControlClient, ControlError, ControlResponse, decode};
-use super::message::success_body;
+use super::ctl::client::{ControlClient, ControlError, ControlResponse, decode, node_status};
 
 /// The exit code when there are findings. It is 0 if there are none, and 1 if the node is unreachable.
 pub const EXIT_PROBLEMS_FOUND: u8 = 3;
@@ -53,7 +52,7 @@ pub fn doctor(data_dir: &Path, args: &DoctorArgs) -> Result<(String, bool), Stri
     let reply = get(data_dir, &path)?;
     let body = match reply.error().not_serving() {
         Some(phase) => json!(not_serving_report(phase)),
-        None => success_body(reply)?,
+        None => reply.into_body()?,
     };
     let report: DoctorReport = decode(&body)?;
     // JSON is printed as it was received, with any fields that a newer node adds.
@@ -127,14 +126,8 @@ fn render(report: &DoctorReport) -> String {
 /// # Errors
 /// The reason why it is not ready.
 pub fn ready(data_dir: &Path) -> Result<(), String> {
-    let reply = get(
-        data_dir,
-        "/api/health/checks/ready-to-serve-clients?caught_up=true",
-    )?;
-    match reply.is_success() {
-        true => Ok(()),
-        false => Err(reply.reason()),
-    }
+    let path = "/api/health/checks/ready-to-serve-clients?caught_up=true";
+    get(data_dir, path)?.into_body().map(drop)
 }
 
 /// The liveness check asks the listeners if the control socket does not respond within this time.
@@ -142,12 +135,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns whether a node runs in the data directory, and has not finished its start.
 pub fn is_starting(data_dir: &Path) -> bool {
-    let response =
-        ControlClient::new(data_dir, Some(STATUS_TIMEOUT)).request("GET", "/control/node", b"");
-    let status = response
-        .ok()
-        .and_then(|response| decode::<NodeStatus>(&response.value).ok());
-    status.is_some_and(|status| status.state == Phase::Booting)
+    node_status(data_dir, STATUS_TIMEOUT).is_some_and(|status| status.state == Phase::Booting)
 }
 
 #[cfg(test)]

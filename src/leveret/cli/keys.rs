@@ -8,7 +8,7 @@ use leveret_api_types::keys::{AccessKeyRow, CreatedAccessKey};
 use serde_json::{Value, json};
 
 use super::ctl::client::api_path;
-use super::message::{api_call, api_request, success_body};
+use super::message::{api_call, api_request, api_send};
 
 const SECRET_BYTES_MAX: u64 = 4096;
 
@@ -80,20 +80,15 @@ pub fn keys(config: &Config, command: Option<KeysCommand>) -> Result<String, Str
         } => {
             let secret = secret.map_or_else(read_secret, Ok)?;
             let body = json!({"user": user, "secret": secret, "note": note, "vhost": vhost});
-            success_body(api_request(
-                config,
-                "PUT",
-                &api_path(&["leveret", "keys", &id]),
-                &body,
-            )?)?;
+            api_send(config, "PUT", &api_path(&["leveret", "keys", &id]), &body)?;
             Ok("imported\n".to_owned())
         }
         KeysCommand::Delete { id } => {
             let path = api_path(&["leveret", "keys", &id]);
-            match api_request(config, "DELETE", &path, &Value::Null)? {
-                reply if reply.status == 404 => Err(format!("there is no access key '{id}'")),
-                reply => success_body(reply).map(|_| "deleted\n".to_owned()),
-            }
+            let deleted =
+                api_request(config, "DELETE", &path, &Value::Null)?.into_body_if_found()?;
+            deleted.ok_or_else(|| format!("there is no access key '{id}'"))?;
+            Ok("deleted\n".to_owned())
         }
     }
 }

@@ -36,15 +36,12 @@ pub fn api_request(
     reply.map_err(|_| format!("no response from a node with the data directory {directory}; start it, or check --config and --data-dir"))
 }
 
-/// Returns the body of a successful response.
+/// Sends an API request that must succeed, and returns the response body.
 ///
 /// # Errors
-/// The reason in an error response.
-pub fn success_body(reply: ControlResponse) -> Result<Value, String> {
-    match reply.is_success() {
-        true => Ok(reply.value),
-        false => Err(reply.reason()),
-    }
+/// The node is unreachable or refuses the request.
+pub fn api_send(config: &Config, method: &str, path: &str, body: &Value) -> Result<Value, String> {
+    api_request(config, method, path, body)?.into_body()
 }
 
 /// Sends an API request that must succeed, and reads a response that has a fixed shape.
@@ -57,7 +54,7 @@ pub fn api_call<T: DeserializeOwned>(
     path: &str,
     body: &Value,
 ) -> Result<T, String> {
-    decode(&success_body(api_request(config, method, path, body)?)?)
+    decode(&api_send(config, method, path, body)?)
 }
 
 /// Returns whether a queue exists.
@@ -66,10 +63,8 @@ pub fn api_call<T: DeserializeOwned>(
 /// The node is not running, or the request fails.
 pub fn queue_exists(config: &Config, vhost: &str, queue: &str) -> Result<bool, String> {
     let path = format!("{}?disable_stats=true", api_path(&["queues", vhost, queue]));
-    match api_request(config, "GET", &path, &Value::Null)? {
-        reply if reply.status == 404 => Ok(false),
-        reply => success_body(reply).map(|_| true),
-    }
+    let reply = api_request(config, "GET", &path, &Value::Null)?;
+    Ok(reply.into_body_if_found()?.is_some())
 }
 
 /// Checks that a queue exists.
@@ -116,12 +111,7 @@ pub fn publish(
     let mut notice = String::new();
     if !queue_exists(config, vhost, queue)? {
         let path = api_path(&["queues", vhost, queue]);
-        success_body(api_request(
-            config,
-            "PUT",
-            &path,
-            &json!({"durable": true}),
-        )?)?;
+        api_send(config, "PUT", &path, &json!({"durable": true}))?;
         notice = format!("declared queue '{queue}', which did not exist\n");
     }
     let (payload, encoding) = match String::from_utf8(body) {
@@ -135,7 +125,7 @@ pub fn publish(
         "payload_encoding": encoding,
     });
     let path = api_path(&["exchanges", vhost, "amq.default", "publish"]);
-    let response = success_body(api_request(config, "POST", &path, &message)?)?;
+    let response = api_send(config, "POST", &path, &message)?;
     match response["routed"].as_bool() {
         Some(true) => Ok(notice + "published\n"),
         _ => Err(format!("queue '{queue}' did not accept the message")),
@@ -183,7 +173,7 @@ pub fn get(
     });
     require_queue(config, vhost, queue)?;
     let path = api_path(&["queues", vhost, queue, "get"]);
-    let messages = success_body(api_request(config, "POST", &path, &request)?)?;
+    let messages = api_send(config, "POST", &path, &request)?;
     let messages = messages.as_array().map(Vec::as_slice).unwrap_or_default();
     if messages.is_empty() {
         let path = api_path(&["queues", vhost, queue]);

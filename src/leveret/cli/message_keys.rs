@@ -5,7 +5,7 @@ use leveret::config::Config;
 use serde_json::json;
 
 use super::ctl::client::api_path;
-use super::message::{api_request, success_body};
+use super::message::api_request;
 
 /// The arguments that select a message.
 #[derive(Debug, Args)]
@@ -31,16 +31,11 @@ pub fn change_by_key(
     let KeyArgs { queue, key, vhost } = args;
     let (action, done) =
         delay_ms.map_or(("cancel", "cancelled"), |_| ("reschedule", "rescheduled"));
-    let reply = api_request(
-        config,
-        "POST",
-        &api_path(&["queues", vhost, queue, action]),
-        &json!({"key": key, "delay": delay_ms}),
-    )?;
-    if reply.status == 404 {
-        return Err(format!("no queue '{queue}' in vhost '{vhost}'"));
-    }
-    let count = &success_body(reply)?["messages"];
+    let path = api_path(&["queues", vhost, queue, action]);
+    let request = json!({"key": key, "delay": delay_ms});
+    let body = api_request(config, "POST", &path, &request)?.into_body_if_found()?;
+    let body = body.ok_or_else(|| format!("no queue '{queue}' in vhost '{vhost}'"))?;
+    let count = &body["messages"];
     Ok(format!(
         "{done} {count} {}\n",
         if count == 1 { "message" } else { "messages" }

@@ -12,7 +12,7 @@ use leveret_api_types::migration::{
 use serde_json::{Value, json};
 
 use super::ctl::client::{ControlClient, decode};
-use super::message::{api_request, success_body};
+use super::message::{api_request, api_send};
 
 const PATH: &str = "/api/leveret/migration";
 const CHECK_TIMEOUT: Duration = Duration::from_secs(180);
@@ -106,19 +106,10 @@ pub fn migrate(config: &Config, args: &MigrateArgs) -> Result<String, String> {
             .to_owned());
         }
     } else if args.abort {
-        success_body(api_request(
-            config,
-            "DELETE",
-            &format!("{PATH}?force={}", args.force),
-            &Value::Null,
-        )?)?;
+        let path = format!("{PATH}?force={}", args.force);
+        api_send(config, "DELETE", &path, &Value::Null)?;
     } else if args.finish {
-        success_body(api_request(
-            config,
-            "PUT",
-            &format!("{PATH}/finish"),
-            &Value::Null,
-        )?)?;
+        api_send(config, "PUT", &format!("{PATH}/finish"), &Value::Null)?;
     }
     let status = if args.status || args.detach {
         status(config)?
@@ -159,21 +150,15 @@ fn start(config: &Config, args: &MigrateArgs, from: &str) -> Result<MigrationChe
     };
     // This names the cause if no node is running.
     api_request(config, "GET", PATH, &Value::Null)?;
-    let reply = ControlClient::new(&config.data_dir, Some(CHECK_TIMEOUT)).request(
-        "POST",
-        PATH,
-        json!(request).to_string().as_bytes(),
-    );
-    decode(&success_body(
-        reply.map_err(|_| "the node did not finish checking the source")?,
-    )?)
+    let client = ControlClient::new(&config.data_dir, Some(CHECK_TIMEOUT));
+    let reply = client.request("POST", PATH, json!(request).to_string().as_bytes());
+    let reply = reply.map_err(|_| "the node did not finish checking the source")?;
+    decode(&reply.into_body()?)
 }
 
 fn status(config: &Config) -> Result<MigrationStatus, String> {
-    match api_request(config, "GET", PATH, &Value::Null)? {
-        reply if reply.status == 404 => Err("no migration has been started".to_owned()),
-        reply => decode(&success_body(reply)?),
-    }
+    let body = api_request(config, "GET", PATH, &Value::Null)?.into_body_if_found()?;
+    decode(&body.ok_or("no migration has been started")?)
 }
 
 fn follow(config: &Config, is_silent: bool) -> Result<MigrationStatus, String> {

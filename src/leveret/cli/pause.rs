@@ -5,7 +5,7 @@ use leveret::config::Config;
 use serde_json::json;
 
 use super::ctl::client::api_path;
-use super::message::{api_request, success_body};
+use super::message::api_request;
 
 /// Options of `leveret pause` and `leveret resume`.
 #[derive(Debug, Args)]
@@ -25,10 +25,7 @@ pub fn set_paused(config: &Config, args: &PauseArgs, paused: bool) -> Result<Str
     let PauseArgs { queue, vhost } = args;
     let action = if paused { "pause" } else { "resume" };
     let path = api_path(&["queues", vhost, queue, action]);
-    let reply = api_request(config, "PUT", &path, &json!({}))?;
-    if reply.status == 404 {
-        return Err(format!("no queue '{queue}' in vhost '{vhost}'"));
-    }
-    success_body(reply)?;
+    let body = api_request(config, "PUT", &path, &json!({}))?.into_body_if_found()?;
+    body.ok_or_else(|| format!("no queue '{queue}' in vhost '{vhost}'"))?;
     Ok(format!("{action}d queue '{queue}' in vhost '{vhost}'\n"))
 }

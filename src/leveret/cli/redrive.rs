@@ -10,7 +10,7 @@ use leveret_api_types::shovels::{EndedShovel, ShovelRow, ShovelRowState};
 use serde_json::{Map, Value, json};
 
 use super::ctl::client::api_path;
-use super::message::{api_call, api_request, require_queue, success_body};
+use super::message::{api_call, api_request, api_send, require_queue};
 
 /// Options that select messages.
 #[derive(Debug, Default, Args)]
@@ -148,12 +148,7 @@ pub fn redrive(config: &Config, args: &RedriveArgs) -> Result<String, String> {
         shovel["rate"] = json!(rate);
     }
     let path = api_path(&["parameters", "shovel", vhost, &name]);
-    success_body(api_request(
-        config,
-        "PUT",
-        &path,
-        &json!({"value": shovel}),
-    )?)?;
+    api_send(config, "PUT", &path, &json!({"value": shovel}))?;
     if previous.is_some() {
         // An unchanged definition does not restart a terminated shovel. If it has started in the meantime, this request either finds
         // nothing or restarts it.
@@ -168,12 +163,10 @@ pub fn redrive(config: &Config, args: &RedriveArgs) -> Result<String, String> {
 /// Stops a shovel of this name.
 fn stop(config: &Config, vhost: &str, name: &str) -> Result<String, String> {
     let path = api_path(&["parameters", "shovel", vhost, name]);
-    match api_request(config, "DELETE", &path, &Value::Null)? {
-        reply if reply.status == 404 => Err(format!(
-            "nothing to stop: '{name}' is not running in vhost '{vhost}'"
-        )),
-        reply => success_body(reply).map(|_| "stopped\n".to_owned()),
-    }
+    let deleted = api_request(config, "DELETE", &path, &Value::Null)?.into_body_if_found()?;
+    deleted
+        .ok_or_else(|| format!("nothing to stop: '{name}' is not running in vhost '{vhost}'"))?;
+    Ok("stopped\n".to_owned())
 }
 
 /// Returns a shovel's state from the API, if the shovel exists.

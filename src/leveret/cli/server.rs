@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use leveret::config::Loaded;
-use leveret_api_types::control::{NodeStatus, Phase};
+use leveret_api_types::control::Phase;
 
 use super::Options;
-use super::ctl::client::{ControlClient, decode};
+use super::ctl::client::node_status;
 
 /// The program's name.
 pub const NAME: &str = "rabbitmq-server";
@@ -154,11 +154,7 @@ fn watch_startup(child: &mut Child, data_dir: &Path) -> Result<Phase, String> {
         if let Some(status) = child.try_wait().map_err(|error| error.to_string())? {
             return Err(status.to_string());
         }
-        let response =
-            ControlClient::new(data_dir, Some(BOOT_WAIT)).request("GET", "/control/node", b"");
-        let status = response
-            .ok()
-            .and_then(|response| decode::<NodeStatus>(&response.value).ok());
+        let status = node_status(data_dir, BOOT_WAIT);
         // Another node may be using the data directory.
         match status.filter(|status| status.pid == child.id()) {
             Some(status) if status.state == Phase::Running => return Ok(Phase::Running),

@@ -5,7 +5,7 @@ use leveret::config::Config;
 use serde_json::json;
 
 use super::ctl::client::api_path;
-use super::message::{api_request, success_body};
+use super::message::api_send;
 
 /// Options of `leveret settle`.
 #[derive(Debug, Args)]
@@ -39,11 +39,6 @@ pub fn settle(config: &Config, args: &SettleArgs) -> Result<String, String> {
     if let Some(seconds) = args.extend {
         body["visibility_timeout"] = json!(u64::from(seconds) * 1_000);
     }
-    success_body(api_request(
-        config,
-        "POST",
-        &api_path(&["leveret", "receipts"]),
-        &body,
-    )?)?;
+    api_send(config, "POST", &api_path(&["leveret", "receipts"]), &body)?;
     Ok(output.to_owned())
 }

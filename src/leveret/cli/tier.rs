@@ -8,7 +8,7 @@ use leveret::config::Config;
 use serde_json::{Value, json};
 
 use super::ctl::client::api_path;
-use super::message::{api_request, success_body};
+use super::message::{api_request, api_send};
 use leveret_api_types::tier::{RECALL_PARAMETER, SetTierStatus, TierReport, UNUSED_ADVICE};
 use leveret_bucket::{Bucket, BucketSettings};
 
@@ -38,13 +38,8 @@ pub enum TierCommand {
 
 fn report(config: &Config, method: &str, action: &[&str]) -> Result<TierReport, String> {
     let path = api_path(&[&["leveret", "tier"], action].concat());
-    serde_json::from_value(success_body(api_request(
-        config,
-        method,
-        &path,
-        &json!({}),
-    )?)?)
-    .map_err(|error| error.to_string())
+    let body = api_send(config, method, &path, &json!({}))?;
+    serde_json::from_value(body).map_err(|error| error.to_string())
 }
 
 fn sets(report: &TierReport) -> impl Iterator<Item = &SetTierStatus> {
@@ -168,36 +163,22 @@ pub fn tier(config: &Config, command: &TierCommand) -> Result<String, String> {
         (TierCommand::Status, None) => Ok(format!("{OFF}\n{}", problems(&status))),
         (TierCommand::Status, Some(location)) => Ok(describe(&status, location)),
         (TierCommand::Resume, _) if !status.recalling => Ok("no recall is in effect\n".to_owned()),
-        (TierCommand::Resume, _) => {
-            success_body(api_request(config, "DELETE", &recall, &Value::Null)?)
-                .map(|_| "ended the recall\n".to_owned())
-        }
+        (TierCommand::Resume, _) => api_send(config, "DELETE", &recall, &Value::Null)
+            .map(|_| "ended the recall\n".to_owned()),
         (_, None) => Err(OFF.to_owned()),
         (TierCommand::Check, _) => check(config),
         (TierCommand::Recall, _) => {
-            success_body(api_request(
-                config,
-                "PUT",
-                &recall,
-                &json!({"value": true}),
-            )?)?;
+            api_send(config, "PUT", &recall, &json!({"value": true}))?;
             Ok("started the recall; `leveret tier status` shows its progress\n".to_owned())
         }
         (TierCommand::Claim, _) => claim(config),
-        (TierCommand::Discard { key }, _) => match api_request(
-            config,
-            "DELETE",
-            &api_path(&["leveret", "tier", "objects", key]),
-            &Value::Null,
-        )? {
-            reply if reply.status == 404 => Err(format!(
-                "no broker set with a leader uses the object '{key}'"
-            )),
-            reply => Ok(format!(
-                "gave up {} messages\n",
-                success_body(reply)?["messages"]
-            )),
-        },
+        (TierCommand::Discard { key }, _) => {
+            let path = api_path(&["leveret", "tier", "objects", key]);
+            let body = api_request(config, "DELETE", &path, &Value::Null)?.into_body_if_found()?;
+            let missing = || format!("no broker set with a leader uses the object '{key}'");
+            let body = body.ok_or_else(missing)?;
+            Ok(format!("gave up {} messages\n", body["messages"]))
+        }
     }
 }
 

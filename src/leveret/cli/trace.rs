@@ -12,7 +12,7 @@ use leveret_api_types::messages::TracePage;
 use serde_json::Value;
 
 use super::ctl::client::{api_path, decode};
-use super::message::{api_request, success_body};
+use super::message::api_request;
 
 pub const EXAMPLES: &str = "Examples:
   leveret trace --message-id order-4711          the history of a message, across queues and nodes
@@ -106,7 +106,7 @@ pub fn trace(config: &Config, args: TraceArgs) -> Result<String, String> {
         }
         let mut response = api_request(config, "GET", &page, &Value::Null)?;
         unreachable_nodes = response.unreachable_nodes.take().or(unreachable_nodes);
-        let page: TracePage = decode(&success_body(response)?)?;
+        let page: TracePage = decode(&response.into_body()?)?;
         let events = &page.items;
         found |= !events.is_empty();
         let timelines = by_message(events, per_message);

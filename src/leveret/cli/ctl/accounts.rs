@@ -211,19 +211,16 @@ fn add_user(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 
 fn clear_auth_cache(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Will clear rabbitmq_auth_backend_cache cache on all nodes...");
-    call.change("DELETE", "/api/leveret/auth-cache", None)?;
+    call.send("DELETE", "/api/leveret/auth-cache", None)?;
     Ok(CommandOutput::Nothing)
 }
 
 fn delete_user(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("username");
     call.banner(format!("Deleting user \"{name}\" ..."));
-    let reply = call.request("DELETE", &api_path(&["users", name]), None)?;
-    match reply.status {
-        404 => Err(no_user(name)),
-        _ if reply.is_success() => Ok(CommandOutput::Nothing),
-        _ => Err(api_failure(&reply)),
-    }
+    let deleted = call.send_if_found("DELETE", &api_path(&["users", name]))?;
+    deleted.ok_or_else(|| no_user(name))?;
+    Ok(CommandOutput::Nothing)
 }
 
 /// Changes one field of an existing user, and keeps the others.
@@ -351,22 +348,14 @@ fn set_permissions_globally(call: &Invocation) -> Result<CommandOutput, CommandF
     Ok(CommandOutput::Nothing)
 }
 
-/// Deletes a resource. It is not an error if it does not exist.
-fn delete_if_exists(call: &Invocation, path: &str) -> Result<CommandOutput, CommandFailure> {
-    let reply = call.request("DELETE", path, None)?;
-    match reply.is_success() || reply.status == 404 {
-        true => Ok(CommandOutput::Nothing),
-        false => Err(api_failure(&reply)),
-    }
-}
-
 fn clear_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (name, vhost) = (call.arg("username"), call.vhost());
     call.banner(format!(
         "Clearing permissions for user \"{name}\" in vhost \"{vhost}\" ..."
     ));
     check_vhost_and_user(call, name)?;
-    delete_if_exists(call, &api_path(&["permissions", vhost, name]))
+    call.send_if_found("DELETE", &api_path(&["permissions", vhost, name]))?;
+    Ok(CommandOutput::Nothing)
 }
 
 fn list_rows(
@@ -417,7 +406,8 @@ fn clear_topic_permissions(call: &Invocation) -> Result<CommandOutput, CommandFa
     check_vhost_and_user(call, name)?;
     let mut path = vec!["topic-permissions", vhost, name];
     path.extend(call.optional_arg("exchange"));
-    delete_if_exists(call, &api_path(&path))
+    call.send_if_found("DELETE", &api_path(&path))?;
+    Ok(CommandOutput::Nothing)
 }
 
 fn list_topic_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

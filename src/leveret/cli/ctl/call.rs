@@ -12,7 +12,7 @@ use leveret_api_types::rows::NodeRow;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::client::{ControlClient, ControlError, ControlResponse, decode};
+use super::client::{ControlClient, ControlError, ControlResponse, decode, node_status};
 use super::output::{CommandFailure, OutputFormat, OutputOptions, exit};
 use super::spec::Tool;
 
@@ -123,11 +123,7 @@ impl Invocation {
                 .global
                 .timeout
                 .map_or(PEEK_TIMEOUT, Duration::from_secs);
-            let client = ControlClient::new(&self.config.data_dir, Some(limit.min(PEEK_TIMEOUT)));
-            let response = client.request("GET", "/control/node", b"").ok()?;
-            decode(&response.value)
-                .ok()
-                .filter(|_| response.is_success())
+            node_status(&self.config.data_dir, limit.min(PEEK_TIMEOUT))
         };
         self.about
             .get()
@@ -320,11 +316,7 @@ impl Invocation {
     /// # Errors
     /// The request failed, with the node's reason.
     pub fn get(&self, path: &str) -> Result<Value, CommandFailure> {
-        let reply = self.request("GET", path, None)?;
-        match reply.is_success() {
-            true => Ok(reply.value),
-            false => Err(api_failure(&reply)),
-        }
+        self.send("GET", path, None)
     }
 
     /// Fetches a resource, or returns `None` for status 404.
@@ -332,12 +324,18 @@ impl Invocation {
     /// # Errors
     /// The request failed, with the node's reason.
     pub fn find(&self, path: &str) -> Result<Option<Value>, CommandFailure> {
-        let reply = self.request("GET", path, None)?;
-        match reply.status {
-            404 => Ok(None),
-            _ if reply.is_success() => Ok(Some(reply.value)),
-            _ => Err(api_failure(&reply)),
-        }
+        self.send_if_found("GET", path)
+    }
+
+    /// Sends a request without a body. Returns the response body, or `None` for status 404.
+    ///
+    /// # Errors
+    /// The request failed, with the node's reason.
+    pub fn send_if_found(&self, method: &str, path: &str) -> Result<Option<Value>, CommandFailure> {
+        let reply = self.request(method, path, None)?;
+        reply
+            .into_body_if_found()
+            .map_err(CommandFailure::unavailable)
     }
 
     /// Fetches a list.
@@ -367,24 +365,21 @@ impl Invocation {
     /// # Errors
     /// The request failed, with the node's reason.
     pub fn put(&self, path: &str, body: &Value) -> Result<(), CommandFailure> {
-        self.change("PUT", path, Some(body))
+        self.send("PUT", path, Some(body)).map(drop)
     }
 
-    /// Sends a request that must succeed, and discards the response body.
+    /// Sends a request that must succeed, and returns the response body.
     ///
     /// # Errors
     /// The request failed, with the node's reason.
-    pub fn change(
+    pub fn send(
         &self,
         method: &str,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<(), CommandFailure> {
+    ) -> Result<Value, CommandFailure> {
         let reply = self.request(method, path, body)?;
-        match reply.is_success() {
-            true => Ok(()),
-            false => Err(api_failure(&reply)),
-        }
+        reply.into_body().map_err(CommandFailure::unavailable)
     }
 
     /// Sends a command to the node's process, such as a request to stop.
@@ -393,10 +388,10 @@ impl Invocation {
     /// The process is unreachable or refuses the command.
     pub fn send_process_command(&self, verb: &str, body: &str) -> Result<(), CommandFailure> {
         let reply = self.raw_request("POST", &format!("/control/wish/{verb}"), body.as_bytes())?;
-        match reply.is_success() {
-            true => Ok(()),
-            false => Err(api_failure(&reply)),
-        }
+        reply
+            .into_body()
+            .map(drop)
+            .map_err(CommandFailure::unavailable)
     }
 
     /// Polls `condition` until it is true or `limit` has passed, and returns its last value.
@@ -439,7 +434,7 @@ pub fn failure_reason(reply: &ControlResponse) -> String {
 
 /// Converts an error response to a failure in RabbitMQ's format.
 pub fn api_failure(reply: &ControlResponse) -> CommandFailure {
-    CommandFailure::error(exit::UNAVAILABLE, reply.reason())
+    CommandFailure::unavailable(reply.reason())
 }
 
 /// Reads a response body that has a fixed shape.

@@ -170,10 +170,9 @@ fn ping(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         Err(failure) if failure.code == exit::UNAVAILABLE => {
             let reason = failure.text.lines().last().unwrap_or_default().to_owned();
             let limit = call.timeout_seconds() * 1000;
-            Err(CommandFailure::error(
-                exit::UNAVAILABLE,
-                format!("Failed to connect and authenticate to {node} in {limit} ms: {reason}"),
-            ))
+            Err(CommandFailure::unavailable(format!(
+                "Failed to connect and authenticate to {node} in {limit} ms: {reason}"
+            )))
         }
         Err(failure) => Err(failure),
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use leveret::base::text::percent_encode;
 use leveret::http::control;
-use leveret_api_types::control::ErrorBody;
+use leveret_api_types::control::{ErrorBody, NodeStatus};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -75,6 +75,28 @@ impl ControlResponse {
             other => other.to_string(),
         }
     }
+
+    /// Returns the body of a successful response.
+    ///
+    /// # Errors
+    /// The reason in an error response.
+    pub fn into_body(self) -> Result<Value, String> {
+        match self.is_success() {
+            true => Ok(self.value),
+            false => Err(self.reason()),
+        }
+    }
+
+    /// Returns the body of a successful response, or `None` for status 404.
+    ///
+    /// # Errors
+    /// The reason in any other error response.
+    pub fn into_body_if_found(self) -> Result<Option<Value>, String> {
+        match self.status {
+            404 => Ok(None),
+            _ => self.into_body().map(Some),
+        }
+    }
 }
 
 impl ControlClient {
@@ -120,10 +142,7 @@ impl ControlClient {
         body: &[u8],
         reason: Option<&str>,
     ) -> Result<ControlResponse, ControlError> {
-        let stream = control::connect(&self.socket).map_err(|error| match error.kind() {
-            io::ErrorKind::PermissionDenied => ControlError::Forbidden,
-            _ => ControlError::Unreachable(error),
-        })?;
+        let stream = self.connect()?;
         if let Some(deadline) = self.deadline {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
@@ -149,20 +168,28 @@ impl ControlClient {
         request.extend_from_slice(body);
         exchange(stream, &request)
     }
-}
 
-impl ControlClient {
     /// Copies the body of a response to `out` as it arrives, for as long as it makes progress.
     ///
     /// # Errors
     /// [`ControlError`]. A write error of `out` ends the copy without an error.
     pub fn copy(&self, path: &str, out: &mut dyn Write) -> Result<(), ControlError> {
-        let stream = control::connect(&self.socket).map_err(|error| match error.kind() {
+        download(self.connect()?, path, DOWNLOAD_STALL_LIMIT, out)
+    }
+
+    fn connect(&self) -> Result<UnixStream, ControlError> {
+        control::connect(&self.socket).map_err(|error| match error.kind() {
             io::ErrorKind::PermissionDenied => ControlError::Forbidden,
             _ => ControlError::Unreachable(error),
-        })?;
-        download(stream, path, DOWNLOAD_STALL_LIMIT, out)
+        })
     }
+}
+
+/// Returns the description of the node in `data_dir`, if it responds within `limit`.
+pub fn node_status(data_dir: &Path, limit: Duration) -> Option<NodeStatus> {
+    let client = ControlClient::new(data_dir, Some(limit));
+    let response = client.request("GET", "/control/node", b"").ok()?;
+    decode(&response.into_body().ok()?).ok()
 }
 
 fn is_timeout(error: &io::Error) -> bool {

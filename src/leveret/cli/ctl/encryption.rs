@@ -134,8 +134,7 @@ fn format_term(term: &SecretTerm) -> Option<String> {
 }
 
 fn decryption_failure() -> CommandFailure {
-    CommandFailure::error(
-        exit::UNAVAILABLE,
+    CommandFailure::unavailable(
         "Failed to decrypt the value. Things to check: is the passphrase correct? Are the cipher and hash algorithms the same \
          as those used for encryption?",
     )

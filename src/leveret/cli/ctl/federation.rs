@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::call::Invocation;
 use super::client::api_path;
-use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::output::{CommandFailure, CommandOutput, Rows};
 use super::spec::{BOTH, CTL, CommandSpec, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
@@ -91,11 +91,10 @@ fn restart_link(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         .list("/api/federation-links")?
         .into_iter()
         .find(|link| link["id"] == id);
-    let link = link.ok_or_else(|| {
-        CommandFailure::error(exit::UNAVAILABLE, "Link with the given ID was not found")
-    })?;
+    let link =
+        link.ok_or_else(|| CommandFailure::unavailable("Link with the given ID was not found"))?;
     let text = |key: &str| link[key].as_str().unwrap_or_default();
-    call.change(
+    call.send(
         "DELETE",
         &api_path(&[
             "federation-links",

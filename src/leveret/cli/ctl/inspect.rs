@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use super::call::Invocation;
 use super::client::api_path;
 use super::erlang;
-use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::output::{CommandFailure, CommandOutput, Rows};
 use super::spec::{BOTH, CommandSpec, DIAG, EVERY, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
@@ -433,9 +433,7 @@ fn resolve_hostname(call: &Invocation) -> Result<CommandOutput, CommandFailure> 
             "--address-family must be ipv4 or ipv6",
         ));
     }
-    let failed = |error: std::io::Error| {
-        CommandFailure::error(exit::UNAVAILABLE, format!("{name}: {error}"))
-    };
+    let failed = |error: std::io::Error| CommandFailure::unavailable(format!("{name}: {error}"));
     let found = (name, 0).to_socket_addrs().map_err(failed)?;
     let found = found.filter(|at| family == "any" || at.is_ipv4() == (family == "ipv4"));
     let mut found: Vec<String> = found.map(|at| at.ip().to_string()).collect();

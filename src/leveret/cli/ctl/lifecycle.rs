@@ -7,7 +7,7 @@ use leveret_api_types::control::ForgetRequest;
 use leveret_api_types::rows::NodeRow;
 use serde_json::json;
 
-use super::call::{Invocation, api_failure, failure_reason};
+use super::call::{Invocation, failure_reason};
 use super::checks::{is_single_node, warn_of_loss};
 use super::no_effect::no_op;
 use super::output::{CommandFailure, CommandOutput, exit};
@@ -323,7 +323,7 @@ fn forget_cluster_node(call: &Invocation) -> Result<CommandOutput, CommandFailur
         ));
     }
     call.banner(format!("Removing node {member} from the cluster"));
-    call.change(
+    call.send(
         "POST",
         "/control/members/forget",
         Some(&json!(ForgetRequest {
@@ -458,15 +458,9 @@ fn bad_argument(detail: &str) -> CommandFailure {
 
 fn maintenance(call: &Invocation, action: &str) -> Result<CommandOutput, CommandFailure> {
     call.check_node()?;
-    let reply = call.request(
-        "POST",
-        &format!("/control/maintenance/{action}"),
-        Some(&json!({})),
-    )?;
-    match reply.is_success() {
-        true => Ok(CommandOutput::Nothing),
-        false => Err(api_failure(&reply)),
-    }
+    let path = format!("/control/maintenance/{action}");
+    call.send("POST", &path, Some(&json!({})))?;
+    Ok(CommandOutput::Nothing)
 }
 
 fn drain(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -503,7 +497,7 @@ fn resume_listeners(call: &Invocation) -> Result<CommandOutput, CommandFailure> 
 
 fn post_upgrade(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Executing post upgrade tasks...\nRebalancing queue leaders...\n");
-    call.change("POST", "/api/rebalance/queues", Some(&json!({})))?;
+    call.send("POST", "/api/rebalance/queues", Some(&json!({})))?;
     Ok(CommandOutput::Nothing)
 }
 
@@ -534,10 +528,9 @@ fn await_quorum(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     };
     match call.poll(Duration::from_secs(seconds), QUORUM_CHECK_PAUSE, is_safe)? {
         true => Ok(CommandOutput::Nothing),
-        false => Err(CommandFailure::error(
-            exit::UNAVAILABLE,
-            format!("some queues would lose quorum without this node: {reasons}"),
-        )),
+        false => Err(CommandFailure::unavailable(format!(
+            "some queues would lose quorum without this node: {reasons}"
+        ))),
     }
 }
 

@@ -103,7 +103,7 @@ fn clear_vhost_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure
     call.banner(format!("Clearing vhost \"{vhost}\" limits ..."));
     check_vhost(call, vhost)?;
     for name in VHOST_LIMITS {
-        call.change("DELETE", &api_path(&["vhost-limits", vhost, name]), None)?;
+        call.send("DELETE", &api_path(&["vhost-limits", vhost, name]), None)?;
     }
     Ok(CommandOutput::Nothing)
 }
@@ -178,7 +178,7 @@ fn clear_user_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure>
         .into_iter()
         .filter(|limit| all || *limit == wanted)
     {
-        call.change("DELETE", &api_path(&["user-limits", name, limit]), None)?;
+        call.send("DELETE", &api_path(&["user-limits", name, limit]), None)?;
     }
     Ok(CommandOutput::Nothing)
 }

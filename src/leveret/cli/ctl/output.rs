@@ -57,6 +57,11 @@ impl CommandFailure {
         Self::new(code, format!("Error:\n{}", text.as_ref()))
     }
 
+    /// Creates a failure for a request that the node refuses, or a check that fails.
+    pub fn unavailable(text: impl AsRef<str>) -> Self {
+        Self::error(exit::UNAVAILABLE, text)
+    }
+
     /// Creates a failure for invalid arguments.
     pub fn usage(text: impl AsRef<str>) -> Self {
         let text = text.as_ref();
@@ -116,7 +121,7 @@ pub fn check_result(
     if success {
         return Ok(CommandOutput::TextAndJson(text, value));
     }
-    let mut failure = CommandFailure::error(exit::UNAVAILABLE, text);
+    let mut failure = CommandFailure::unavailable(text);
     failure.json = Some(value);
     Err(failure)
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
-use super::call::{Invocation, api_failure};
+use super::call::Invocation;
 use super::client::api_path;
 use super::listing::columns;
 use super::output::{CommandFailure, CommandOutput, Rows, exit};
@@ -173,7 +173,7 @@ fn parse_json(text: &str) -> Result<Value, CommandFailure> {
     let parsed = serde_json::from_str(text);
     parsed.map_err(|error| {
         let text = format!("JSON decoding error. Reason: {error}");
-        CommandFailure::error(exit::UNAVAILABLE, text)
+        CommandFailure::unavailable(text)
     })
 }
 
@@ -210,15 +210,9 @@ fn set_operator_policy(call: &Invocation) -> Result<CommandOutput, CommandFailur
 
 /// Deletes a resource, and fails if it does not exist.
 fn delete_existing(call: &Invocation, path: &str) -> Result<CommandOutput, CommandFailure> {
-    let reply = call.request("DELETE", path, None)?;
-    match reply.status {
-        404 => Err(CommandFailure::error(
-            exit::UNAVAILABLE,
-            "Parameter does not exist",
-        )),
-        _ if reply.is_success() => Ok(CommandOutput::Nothing),
-        _ => Err(api_failure(&reply)),
-    }
+    let deleted = call.send_if_found("DELETE", path)?;
+    deleted.ok_or_else(|| CommandFailure::unavailable("Parameter does not exist"))?;
+    Ok(CommandOutput::Nothing)
 }
 
 fn clear(call: &Invocation, kind: &PolicyKind) -> Result<CommandOutput, CommandFailure> {
@@ -401,7 +395,7 @@ fn enable_feature_flag(call: &Invocation) -> Result<CommandOutput, CommandFailur
             exit::USAGE,
             format!("Feature flag '{name}' is not supported"),
         ),
-        true => CommandFailure::error(exit::UNAVAILABLE, reply.reason()),
+        true => CommandFailure::unavailable(reply.reason()),
     })
 }
 

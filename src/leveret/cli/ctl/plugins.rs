@@ -307,7 +307,7 @@ fn change(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     if names.contains(&EVENT_PLUGIN) && !call.is_set("all") {
         let is_online = running.is_some();
         if is_online {
-            call.change(
+            call.send(
                 if call.name == "disable" {
                     "DELETE"
                 } else {
@@ -419,7 +419,7 @@ fn is_enabled(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         subject(&off),
         enabled.join(", ")
     );
-    Err(CommandFailure::error(exit::UNAVAILABLE, text))
+    Err(CommandFailure::unavailable(text))
 }
 
 fn directories(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

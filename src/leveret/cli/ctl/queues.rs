@@ -168,16 +168,10 @@ pub static COMMANDS: &[CommandSpec] = &[
 fn purge_queue(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (vhost, queue) = (call.vhost(), call.arg("queue"));
     call.banner(format!("Purging queue '{queue}' in vhost '{vhost}' ..."));
-    let (path, delayed) = (
-        api_path(&["queues", vhost, queue, "contents"]),
-        call.is_set("delayed"),
-    );
-    let reply = call.request("DELETE", &format!("{path}?delayed={delayed}"), None)?;
-    match reply.status {
-        404 => return Err(CommandFailure::error(exit::UNAVAILABLE, "not_found")),
-        _ if reply.is_success() => {}
-        _ => return Err(api_failure(&reply)),
-    }
+    let delayed = call.is_set("delayed");
+    let path = api_path(&["queues", vhost, queue, "contents"]);
+    let purged = call.send_if_found("DELETE", &format!("{path}?delayed={delayed}"))?;
+    purged.ok_or_else(|| CommandFailure::unavailable("not_found"))?;
     let has_delayed_messages = || {
         let path = api_path(&["leveret", "queues", vhost, queue, "messages"]);
         let page = call.get(&format!("{path}?state=delayed&count=1&truncate=0"));
@@ -199,15 +193,10 @@ fn change_deliveries(
 ) -> Result<CommandOutput, CommandFailure> {
     let (vhost, queue) = (call.vhost(), call.arg("queue"));
     call.banner(format!("{banner} queue '{queue}' in vhost '{vhost}' ..."));
-    let reply = call.request("PUT", &api_path(&["queues", vhost, queue, action]), None)?;
-    match reply.status {
-        404 => Err(CommandFailure::error(
-            exit::UNAVAILABLE,
-            format!("no queue '{queue}' in vhost '{vhost}'"),
-        )),
-        _ if reply.is_success() => Ok(CommandOutput::Nothing),
-        _ => Err(api_failure(&reply)),
-    }
+    let changed = call.send_if_found("PUT", &api_path(&["queues", vhost, queue, action]))?;
+    let missing = || CommandFailure::unavailable(format!("no queue '{queue}' in vhost '{vhost}'"));
+    changed.ok_or_else(missing)?;
+    Ok(CommandOutput::Nothing)
 }
 
 fn delete_queue(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -226,19 +215,14 @@ fn delete_queue(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let known = call.find(&path)?;
     let known = known.ok_or_else(|| CommandFailure::error(exit::USAGE, "Queue not found"))?;
     let query = format!("{path}?if-empty={empty}&if-unused={unused}");
-    let reply = call.request("DELETE", &query, None)?;
-    if reply.is_success() {
-        let counts = decode_body::<QueueRow>(&known)?.counts.unwrap_or_default();
-        let messages = counts.messages;
-        let delayed = Some(counts.messages_delayed).filter(|count| *count > 0);
-        let delayed =
-            delayed.map_or_else(String::new, |count| format!(" and {count} delayed ones"));
-        let text =
-            format!("Queue was successfully deleted with {messages} ready messages{delayed}");
-        let value = json!({"message": text});
-        return Ok(CommandOutput::Notice(text, value));
-    }
-    Err(api_failure(&reply))
+    call.send("DELETE", &query, None)?;
+    let counts = decode_body::<QueueRow>(&known)?.counts.unwrap_or_default();
+    let messages = counts.messages;
+    let delayed = Some(counts.messages_delayed).filter(|count| *count > 0);
+    let delayed = delayed.map_or_else(String::new, |count| format!(" and {count} delayed ones"));
+    let text = format!("Queue was successfully deleted with {messages} ready messages{delayed}");
+    let value = json!({"message": text});
+    Ok(CommandOutput::Notice(text, value))
 }
 
 /// Closes connections by name, and returns how many were closed.
@@ -271,10 +255,7 @@ fn close_connection(call: &Invocation) -> Result<CommandOutput, CommandFailure> 
     let rows = connections(call)?;
     let chosen = names(&rows, |row| row["pid"] == pid || row["name"] == pid);
     match close(call, &chosen, reason)? {
-        0 => Err(CommandFailure::error(
-            exit::UNAVAILABLE,
-            format!("no connection {pid}"),
-        )),
+        0 => Err(CommandFailure::unavailable(format!("no connection {pid}"))),
         _ => Ok(CommandOutput::Nothing),
     }
 }
@@ -327,11 +308,10 @@ fn quorum_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     ));
     check_vhost(call, vhost)?;
     let row = call.find(&api_path(&["queues", vhost, queue]))?;
-    let row = row.ok_or_else(|| CommandFailure::error(exit::UNAVAILABLE, "not_found"))?;
+    let row = row.ok_or_else(|| CommandFailure::unavailable("not_found"))?;
     let row: QueueRow = decode_body(&row)?;
     if row.r#type == "classic" {
-        return Err(CommandFailure::error(
-            exit::UNAVAILABLE,
+        return Err(CommandFailure::unavailable(
             "Cannot get quorum status of a classic queue",
         ));
     }
@@ -405,7 +385,7 @@ fn rebalance(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         )));
     }
     call.banner(format!("Re-balancing leaders of {kind} queues..."));
-    call.change("POST", "/api/rebalance/queues", Some(&json!({})))?;
+    call.send("POST", "/api/rebalance/queues", Some(&json!({})))?;
     let rows: [Value; 0] = [];
     let columns = ["Node name", "Number of quorum queue leaders"];
     Ok(CommandOutput::Rows(Rows::of(&columns, &rows)))
@@ -430,19 +410,8 @@ fn peek(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         "Peeking at queue {queue} at position {position} ..."
     ));
     let body = json!({"count": position, "ackmode": "ack_requeue_true", "encoding": "auto", "truncate": 50_000});
-    let reply = call.request(
-        "POST",
-        &api_path(&["queues", vhost, queue, "get"]),
-        Some(&body),
-    )?;
-    if !reply.is_success() {
-        return Err(api_failure(&reply));
-    }
-    let messages = reply
-        .value
-        .as_array()
-        .map(Vec::as_slice)
-        .unwrap_or_default();
+    let path = api_path(&["queues", vhost, queue, "get"]);
+    let messages = call.send("POST", &path, Some(&body))?;
     match messages.get(position - 1) {
         Some(message) => Ok(CommandOutput::Json(message.clone())),
         None => Err(CommandFailure::error(

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::call::{Invocation, api_failure};
+use super::call::Invocation;
 use super::client::api_path;
 use super::output::{CommandFailure, CommandOutput, Rows, exit};
 use super::spec::{BOTH, CTL, CommandSpec, spec};
@@ -75,19 +75,14 @@ fn shovel_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 
 /// Sends a `DELETE` request for a shovel, and fails if the shovel does not exist.
 fn send_delete(call: &Invocation, path: &str) -> Result<CommandOutput, CommandFailure> {
-    let reply = call.request("DELETE", path, None)?;
-    match reply.status {
-        404 => Err(CommandFailure::error(
-            exit::DATA,
-            format!(
-                "Shovel with the given name was not found on the target node '{}' and / or virtual host '{}'",
-                call.node(),
-                call.vhost()
-            ),
-        )),
-        _ if reply.is_success() => Ok(CommandOutput::Nothing),
-        _ => Err(api_failure(&reply)),
+    if call.send_if_found("DELETE", path)?.is_some() {
+        return Ok(CommandOutput::Nothing);
     }
+    let (node, vhost) = (call.node(), call.vhost());
+    let text = format!(
+        "Shovel with the given name was not found on the target node '{node}' and / or virtual host '{vhost}'"
+    );
+    Err(CommandFailure::error(exit::DATA, text))
 }
 
 fn restart_shovel(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

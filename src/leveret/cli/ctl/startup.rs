@@ -120,10 +120,7 @@ fn wait(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         pid = pid.or_else(pid_in_file);
         match pid.is_none_or(is_alive) {
             true => Ok(()),
-            false => Err(CommandFailure::error(
-                exit::UNAVAILABLE,
-                "process_not_running",
-            )),
+            false => Err(CommandFailure::unavailable("process_not_running")),
         }
     })
 }

@@ -154,7 +154,7 @@ fn add_super_stream(call: &Invocation) -> Result<CommandOutput, CommandFailure> 
         .or(call.optional_arg("routing-keys"));
     let body = json!({"partitions": partitions, "binding-keys": keys, "arguments": arguments});
     call.banner("Adding a super stream ...");
-    call.change(
+    call.send(
         "PUT",
         &api_path(&["stream", "super-streams", call.vhost(), name]),
         Some(&body),
@@ -188,7 +188,7 @@ fn max_age(text: &str) -> String {
 fn delete_super_stream(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("name");
     call.banner("Deleting a super stream ...");
-    call.change(
+    call.send(
         "DELETE",
         &api_path(&["stream", "super-streams", call.vhost(), name]),
         None,
@@ -349,6 +349,6 @@ fn reset_offset(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         required(call, "reference")?,
     ]);
     call.banner("Resetting stored offset ...");
-    call.change("DELETE", &path, None)?;
+    call.send("DELETE", &path, None)?;
     Ok(CommandOutput::Text("Done".to_owned()))
 }

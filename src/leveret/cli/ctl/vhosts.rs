@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
-use super::call::{Invocation, api_failure, no_vhost};
+use super::call::{Invocation, no_vhost};
 use super::client::api_path;
 use super::listing::columns;
 use super::output::{CommandFailure, CommandOutput, Rows};
@@ -138,12 +138,9 @@ fn add_vhost(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 fn delete_vhost(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let name = call.arg("vhost_name");
     call.banner(format!("Deleting vhost \"{name}\" ..."));
-    let reply = call.request("DELETE", &api_path(&["vhosts", name]), None)?;
-    match reply.status {
-        404 => Err(no_vhost(name)),
-        _ if reply.is_success() => Ok(CommandOutput::Nothing),
-        _ => Err(api_failure(&reply)),
-    }
+    let deleted = call.send_if_found("DELETE", &api_path(&["vhosts", name]))?;
+    deleted.ok_or_else(|| no_vhost(name))?;
+    Ok(CommandOutput::Nothing)
 }
 
 fn update(call: &Invocation, name: &str, body: &Value) -> Result<CommandOutput, CommandFailure> {
@@ -177,7 +174,7 @@ fn protection(call: &Invocation, method: &str) -> Result<CommandOutput, CommandF
     let name = call.arg("vhost_name");
     check_vhost(call, name)?;
     let path = api_path(&["vhosts", name, "deletion", "protection"]);
-    call.change(method, &path, None)?;
+    call.send(method, &path, None)?;
     Ok(CommandOutput::Nothing)
 }
 
