@@ -38,122 +38,70 @@ fn main() -> ExitCode {
     if let Some((tool, args)) = cli.command.as_ref().and_then(Command::tool) {
         return ctl::run(tool, args, &cli.options);
     }
-    match cli.command {
-        Some(Command::Config { command }) => match command {
-            ConfigCommand::Check { file } => match cli::check(&cli.options, file) {
-                (text, true) => print_output(&text),
-                (text, false) => {
-                    drop(std::io::stdout().write_all(text.as_bytes()));
-                    ExitCode::FAILURE
-                }
-            },
-            ConfigCommand::Docs => print_output(&document::markdown()),
-            ConfigCommand::Show(args) => {
-                run_with_config(&cli.options, |loaded| cli::show(&loaded.config, &args))
-            }
+    let options = &cli.options;
+    match cli.command.unwrap_or(Command::Serve) {
+        Command::Config {
+            command: ConfigCommand::Check { file },
+        } => print_verdict(cli::check(options, file), ExitCode::FAILURE),
+        Command::Config {
+            command: ConfigCommand::Docs,
+        } => print_output(&document::markdown()),
+        Command::Completions { shell, tool } => print_output(&cli::completions(shell, &tool)),
+        Command::Man { folder } => match cli::write_man_pages(&folder) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => fail(&error),
         },
-        Some(Command::Cluster { node, command }) => run_with_config(&cli.options, |loaded| {
-            cli::run_cluster_command(&loaded.config, node, command)
-        }),
-        Some(Command::Rescue {
+        command => run_with_config(options, |loaded| run(command, options, loaded)),
+    }
+}
+
+/// Runs a command that needs the configuration, and prints its output.
+fn run(command: Command, options: &Options, loaded: Loaded) -> Result<ExitCode, String> {
+    let config = &loaded.config;
+    let text = match command {
+        Command::Config {
+            command: ConfigCommand::Show(args),
+        } => cli::show(config, &args)?,
+        Command::Cluster { node, command } => cli::run_cluster_command(config, node, command)?,
+        Command::Rescue {
             force_new_cluster,
             discard_corrupt_data,
-        }) => run_with_config(&cli.options, |loaded| {
-            cli::rescue(&loaded.config, force_new_cluster, discard_corrupt_data)
-        }),
-        Some(Command::Publish { queue, text, vhost }) => run_with_config(&cli.options, |loaded| {
-            cli::publish(&loaded.config, &vhost, &queue, text)
-        }),
-        Some(Command::Get {
+        } => cli::rescue(config, force_new_cluster, discard_corrupt_data)?,
+        Command::Publish { queue, text, vhost } => cli::publish(config, &vhost, &queue, text)?,
+        Command::Get {
             queue,
             count,
             keep,
             vhost,
-        }) => run_with_config(&cli.options, |loaded| {
-            cli::get(&loaded.config, &vhost, &queue, count, keep)
-        }),
-        Some(Command::Peek(args)) => {
-            run_with_config(&cli.options, |loaded| cli::peek(&loaded.config, &args))
+        } => cli::get(config, &vhost, &queue, count, keep)?,
+        Command::Peek(args) => cli::peek(config, &args)?,
+        Command::Rewind(args) => cli::rewind(config, &args)?,
+        Command::Tier(command) => cli::tier(config, &command)?,
+        Command::Pause(args) => cli::set_paused(config, &args, true)?,
+        Command::Resume(args) => cli::set_paused(config, &args, false)?,
+        Command::Cancel(message) => cli::change_by_key(config, &message, None)?,
+        Command::Reschedule { message, delay } => {
+            cli::change_by_key(config, &message, Some(delay))?
         }
-        Some(Command::Rewind(args)) => {
-            run_with_config(&cli.options, |loaded| cli::rewind(&loaded.config, &args))
+        Command::Settle(args) => cli::settle(config, &args)?,
+        Command::Trace(args) => cli::trace(config, args)?,
+        Command::Redrive(args) => cli::redrive(config, &args)?,
+        Command::Migrate(args) => cli::migrate(config, &args)?,
+        Command::Keys { command } => cli::keys(config, command)?,
+        Command::Backup { file, force } => cli::backup(config, &file, force)?,
+        Command::Restore { file } => cli::restore(&loaded, &file)?,
+        Command::Check { ready } => return check(config, ready).map(|()| ExitCode::SUCCESS),
+        Command::TestLogin(args) => {
+            let verdict = cli::test_login(config, args)?;
+            return Ok(print_verdict(verdict, ExitCode::FAILURE));
         }
-        Some(Command::TestLogin(args)) => match cli.options.load() {
-            Ok(loaded) => match cli::test_login(&loaded.config, args) {
-                Ok((text, true)) => print_output(&text),
-                Ok((text, false)) => {
-                    // The command fails even if the output was written.
-                    let _written = print_output(&text);
-                    ExitCode::FAILURE
-                }
-                Err(error) => fail(&error),
-            },
-            Err(error) => fail(&error),
-        },
-        Some(Command::Tier(command)) => {
-            run_with_config(&cli.options, |loaded| cli::tier(&loaded.config, &command))
+        Command::Doctor(args) => {
+            let verdict = doctor::doctor(&config.data_dir, &args)?;
+            return Ok(print_verdict(verdict, doctor::EXIT_PROBLEMS_FOUND.into()));
         }
-        Some(Command::Pause(args)) => run_with_config(&cli.options, |loaded| {
-            cli::set_paused(&loaded.config, &args, true)
-        }),
-        Some(Command::Resume(args)) => run_with_config(&cli.options, |loaded| {
-            cli::set_paused(&loaded.config, &args, false)
-        }),
-        Some(Command::Cancel(message)) => run_with_config(&cli.options, |loaded| {
-            cli::change_by_key(&loaded.config, &message, None)
-        }),
-        Some(Command::Reschedule { message, delay }) => run_with_config(&cli.options, |loaded| {
-            cli::change_by_key(&loaded.config, &message, Some(delay))
-        }),
-        Some(Command::Settle(args)) => {
-            run_with_config(&cli.options, |loaded| cli::settle(&loaded.config, &args))
-        }
-        Some(Command::Trace(args)) => {
-            run_with_config(&cli.options, |loaded| cli::trace(&loaded.config, args))
-        }
-        Some(Command::Redrive(args)) => {
-            run_with_config(&cli.options, |loaded| cli::redrive(&loaded.config, &args))
-        }
-        Some(Command::Migrate(args)) => {
-            run_with_config(&cli.options, |loaded| cli::migrate(&loaded.config, &args))
-        }
-        Some(Command::Keys { command }) => {
-            run_with_config(&cli.options, |loaded| cli::keys(&loaded.config, command))
-        }
-        Some(Command::Backup { file, force }) => run_with_config(&cli.options, |loaded| {
-            cli::backup(&loaded.config, &file, force)
-        }),
-        Some(Command::Restore { file }) => {
-            run_with_config(&cli.options, |loaded| cli::restore(loaded, &file))
-        }
-        Some(Command::Check { ready }) => match cli.options.load() {
-            Ok(loaded) => match check(&loaded.config, ready) {
-                Ok(()) => ExitCode::SUCCESS,
-                Err(error) => fail(&error),
-            },
-            Err(problems) => fail(&problems),
-        },
-        Some(Command::Doctor(args)) => match cli.options.load() {
-            Ok(loaded) => match doctor::doctor(&loaded.config.data_dir, &args) {
-                Ok((text, true)) => print_output(&text),
-                Ok((text, false)) => match std::io::stdout().write_all(text.as_bytes()) {
-                    Ok(()) => ExitCode::from(doctor::EXIT_PROBLEMS_FOUND),
-                    Err(_) => ExitCode::FAILURE,
-                },
-                Err(error) => fail(&error),
-            },
-            Err(problems) => fail(&problems),
-        },
-        Some(Command::Completions { shell, tool }) => print_output(&cli::completions(shell, &tool)),
-        Some(Command::Man { folder }) => match cli::write_man_pages(&folder) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => fail(&error),
-        },
-        _ => match cli.options.load() {
-            Ok(loaded) => start(&cli.options, loaded),
-            Err(problems) => fail(&problems),
-        },
-    }
+        _ => return Ok(start(options, loaded)),
+    };
+    Ok(print_output(&text))
 }
 
 /// Runs as a RabbitMQ program if the binary was invoked under one of their names.
@@ -177,36 +125,39 @@ fn run_server(words: &[String]) -> ExitCode {
         return ctl::run(ctl::Tool::Ctl, line.to_vec(), &args.options);
     }
     if args.detached {
-        return run_with_config(&args.options, |loaded| server::detach(words, loaded));
+        return run_with_config(&args.options, |loaded| {
+            Ok(print_output(&server::detach(words, &loaded)?))
+        });
     }
     if args.new_session
         && let Err(error) = rustix::process::setsid()
     {
         return fail(&format!("cannot detach from the terminal: {error}"));
     }
-    match args.options.load() {
-        Ok(loaded) => start(&args.options, loaded),
-        Err(problems) => fail(&problems),
-    }
+    run_with_config(&args.options, |loaded| Ok(start(&args.options, loaded)))
 }
 
 fn print_output(text: &str) -> ExitCode {
-    match std::io::stdout().write_all(text.as_bytes()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(_) => ExitCode::FAILURE,
-    }
+    print_with_code(text, ExitCode::SUCCESS)
 }
 
-/// Loads the configuration, runs `work`, and prints its output or error.
+/// Prints a report. The exit code is `failure` unless its subject has passed.
+fn print_verdict((text, passed): (String, bool), failure: ExitCode) -> ExitCode {
+    print_with_code(&text, if passed { ExitCode::SUCCESS } else { failure })
+}
+
+fn print_with_code(text: &str, code: ExitCode) -> ExitCode {
+    let written = std::io::stdout().write_all(text.as_bytes());
+    written.map_or(ExitCode::FAILURE, |()| code)
+}
+
+/// Loads the configuration, runs `work`, and prints any error.
 fn run_with_config(
     options: &Options,
-    work: impl FnOnce(&Loaded) -> Result<String, String>,
+    work: impl FnOnce(Loaded) -> Result<ExitCode, String>,
 ) -> ExitCode {
     match options.load() {
-        Ok(loaded) => match work(&loaded) {
-            Ok(text) => print_output(&text),
-            Err(error) => fail(&error),
-        },
+        Ok(loaded) => work(loaded).unwrap_or_else(|error| fail(&error)),
         Err(problems) => fail(&problems),
     }
 }
@@ -219,19 +170,15 @@ fn check(config: &Config, ready: bool) -> Result<(), String> {
             .then_some(())
             .ok_or_else(|| "the node is starting".to_owned());
     }
-    probe::probe(&probe_targets(config)).map_err(|error| error.to_string())?;
-    match ready {
-        true => doctor::ready(&config.data_dir),
-        false => Ok(()),
-    }
-}
-
-/// Returns the AMQP listeners to probe.
-fn probe_targets(config: &Config) -> probe::ProbeTargets<'_> {
-    probe::ProbeTargets {
+    let targets = probe::ProbeTargets {
         plain: &config.listeners,
         tls: &config.tls_listeners,
         proxy: config.proxy_protocol,
+    };
+    probe::probe(&targets).map_err(|error| error.to_string())?;
+    match ready {
+        true => doctor::ready(&config.data_dir),
+        false => Ok(()),
     }
 }
 
