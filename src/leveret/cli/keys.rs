@@ -1,14 +1,13 @@
 //! `leveret keys`: access keys for programs that sign their requests.
 
-use std::io::{self, BufRead, Read};
-
 use clap::Subcommand;
 use leveret::config::Config;
 use leveret_api_types::keys::{AccessKeyRow, CreatedAccessKey};
 use serde_json::{Value, json};
 
+use super::ctl::align_columns;
 use super::ctl::client::api_path;
-use super::message::{api_call, api_request, api_send};
+use super::message::{api_call, api_request, api_send, read_line};
 
 const SECRET_BYTES_MAX: u64 = 4096;
 
@@ -60,7 +59,7 @@ pub fn keys(config: &Config, command: Option<KeysCommand>) -> Result<String, Str
         KeysCommand::List => {
             let path = api_path(&["leveret", "keys"]);
             let rows: Vec<AccessKeyRow> = api_call(config, "GET", &path, &Value::Null)?;
-            Ok(format_table(&rows))
+            Ok(format_table(rows))
         }
         KeysCommand::Create { user, note, vhost } => {
             let body = json!({"user": user, "note": note, "vhost": vhost});
@@ -78,7 +77,7 @@ pub fn keys(config: &Config, command: Option<KeysCommand>) -> Result<String, Str
             note,
             vhost,
         } => {
-            let secret = secret.map_or_else(read_secret, Ok)?;
+            let secret = secret.map_or_else(|| read_line(SECRET_BYTES_MAX), Ok)?;
             let body = json!({"user": user, "secret": secret, "note": note, "vhost": vhost});
             api_send(config, "PUT", &api_path(&["leveret", "keys", &id]), &body)?;
             Ok("imported\n".to_owned())
@@ -93,36 +92,13 @@ pub fn keys(config: &Config, command: Option<KeysCommand>) -> Result<String, Str
     }
 }
 
-fn read_secret() -> Result<String, String> {
-    let mut line = String::new();
-    let read = io::stdin()
-        .lock()
-        .take(SECRET_BYTES_MAX)
-        .read_line(&mut line);
-    read.map_err(|error| format!("standard input: {error}"))?;
-    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
-}
-
-fn format_table(rows: &[AccessKeyRow]) -> String {
+fn format_table(rows: Vec<AccessKeyRow>) -> String {
     if rows.is_empty() {
         return "there are no access keys\n".to_owned();
     }
-    let mut table = vec![["id", "user", "vhost", "note"]];
-    table.extend(
-        rows.iter()
-            .map(|row| [&*row.id, &row.user, &row.vhost, &row.note]),
-    );
-    let width = |column: usize| {
-        let lengths = table.iter().map(|cells| cells[column].chars().count());
-        lengths.max().unwrap_or_default()
-    };
-    let widths: [usize; 4] = std::array::from_fn(width);
-    let line = |cells: &[&str; 4]| {
-        let cells = cells.iter().zip(widths);
-        let cells: Vec<String> = cells
-            .map(|(cell, width)| format!("{cell:width$}"))
-            .collect();
-        format!("{}\n", cells.join("  ").trim_end())
-    };
-    table.iter().map(line).collect()
+    let mut table = vec![["id", "user", "vhost", "note"].map(str::to_owned).to_vec()];
+    for row in rows {
+        table.push(vec![row.id, row.user, row.vhost, row.note]);
+    }
+    align_columns(&table).join("\n") + "\n"
 }

@@ -1,6 +1,6 @@
 //! `leveret publish` and `leveret get`: send and receive messages without a client library or credentials.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, Read, Write};
 use std::time::Duration;
 
 use base64::Engine;
@@ -78,6 +78,17 @@ pub fn require_queue(config: &Config, vhost: &str, queue: &str) -> Result<(), St
     Err(format!(
         "no queue '{queue}' in vhost '{vhost}'; check the name with `leveret ctl list_queues`, or declare the queue first"
     ))
+}
+
+/// Reads the first line of standard input, up to `bytes_max`.
+///
+/// # Errors
+/// Standard input cannot be read.
+pub fn read_line(bytes_max: u64) -> Result<String, String> {
+    let mut line = String::new();
+    let read = io::stdin().lock().take(bytes_max).read_line(&mut line);
+    read.map_err(|error| format!("standard input: {error}"))?;
+    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 /// Reads a message body from standard input. Input longer than [`BODY_BYTES_MAX`] is refused, not truncated.

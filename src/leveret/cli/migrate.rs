@@ -11,6 +11,7 @@ use leveret_api_types::migration::{
 };
 use serde_json::{Value, json};
 
+use super::ctl::align_columns;
 use super::ctl::client::{ControlClient, decode};
 use super::message::{api_request, api_send};
 
@@ -293,42 +294,20 @@ fn report(status: &MigrationStatus) -> String {
                 .collect(),
         );
     }
-    let widths: Vec<usize> = (0..head.len())
-        .map(|at| {
-            rows.iter()
-                .map(|row| row[at].chars().count())
-                .max()
-                .unwrap_or(0)
-        })
-        .collect();
-    let line = |row: &Vec<String>| {
-        row.iter()
-            .zip(&widths)
-            .map(|(cell, width)| format!("{cell:width$}  "))
-            .collect::<String>()
-            .trim_end()
-            .to_owned()
-    };
     let mut lines = vec![progress(status)];
-    lines.extend(rows.iter().filter(|_| !status.queues.is_empty()).map(line));
-    lines.extend(
-        status
-            .clients
-            .iter()
-            .map(|client| format!("has not moved: {client}")),
-    );
-    lines.extend(
-        status
-            .problems
-            .iter()
-            .map(|problem| format!("not copied: {problem}")),
-    );
-    lines.extend(
-        status
-            .left_behind
-            .iter()
-            .map(|messages| format!("left behind: {}", messages.replace(char::is_control, "?"))),
-    );
+    if !status.queues.is_empty() {
+        lines.extend(align_columns(&rows));
+    }
+    for (label, notes) in [
+        ("has not moved", &status.clients),
+        ("not copied", &status.problems),
+    ] {
+        lines.extend(notes.iter().map(|note| format!("{label}: {note}")));
+    }
+    for messages in &status.left_behind {
+        let messages = messages.replace(char::is_control, "?");
+        lines.push(format!("left behind: {messages}"));
+    }
     let resumed = "The migration was interrupted in this cluster, so the counts of moved messages may be low.";
     lines.extend(status.resumed.then(|| resumed.to_owned()));
     lines.join("\n") + "\n"

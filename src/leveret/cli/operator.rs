@@ -12,6 +12,8 @@ use leveret::config::Config;
 use leveret::node::peer_security;
 use leveret_api_types::status::ClusterStatus;
 
+use super::ctl::align_columns;
+
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends a request to `node`, or to the configured node. Returns the response as text or JSON.
@@ -180,21 +182,9 @@ fn tables(status: &ClusterStatus) -> String {
             |row: &Value| Vec::from_iter(columns.iter().map(|(field, _)| cell(status, row, field)));
         let headings = Vec::from_iter(columns.iter().map(|(_, heading)| heading.replace('_', " ")));
         let rows = Vec::from_iter([headings].into_iter().chain(rows.into_iter().map(cells)));
-        let column_width = |at: usize| {
-            rows.iter()
-                .map(|row| row[at].chars().count())
-                .max()
-                .unwrap_or(0)
-        };
-        let widths: Vec<usize> = (0..columns.len()).map(column_width).collect();
         out += &format!("{title}\n");
-        for row in &rows {
-            out += " ";
-            for (field, width) in row.iter().zip(&widths) {
-                out += &format!(" {field:<width$} ");
-            }
-            out.truncate(out.trim_end().len());
-            out += "\n";
+        for line in align_columns(&rows) {
+            out += &format!("  {line}\n");
         }
         out += "\n";
     }

@@ -1,7 +1,7 @@
 //! `leveret test-login`: shows how the authentication backends treat a login.
 
 use std::fmt::Write;
-use std::io::{self, BufRead, IsTerminal, Read};
+use std::io::{self, IsTerminal};
 
 use clap::Args;
 use leveret::config::Config;
@@ -9,7 +9,7 @@ use leveret_api_types::login_test::{LoginTest, LoginTestReport};
 use leveret_base::{Clock, WallClock};
 use serde_json::json;
 
-use super::message::api_call;
+use super::message::{api_call, read_line};
 
 /// Enough for a large token.
 const PASSWORD_BYTES_MAX: u64 = 256 * 1024;
@@ -47,13 +47,7 @@ fn read_password() -> Result<String, String> {
     if io::stdin().is_terminal() {
         eprint!("Password or token: ");
     }
-    let mut line = String::new();
-    io::stdin()
-        .lock()
-        .take(PASSWORD_BYTES_MAX)
-        .read_line(&mut line)
-        .map_err(|error| format!("standard input: {error}"))?;
-    Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+    read_line(PASSWORD_BYTES_MAX)
 }
 
 /// Returns the report, and whether the login was accepted.
@@ -94,17 +88,15 @@ pub fn test_login(config: &Config, args: TestLoginArgs) -> Result<(String, bool)
 
 fn write_report(out: &mut String, report: &LoginTestReport) -> std::fmt::Result {
     for tested in &report.backends {
-        let step = tested
-            .step
-            .as_ref()
-            .map(|step| format!(" ({step})"))
-            .unwrap_or_default();
-        let reason = tested
-            .reason
-            .as_ref()
-            .map(|reason| format!(": {reason}"))
-            .unwrap_or_default();
-        writeln!(out, "{}{step}: {}{reason}", tested.backend, tested.result)?;
+        write!(out, "{}", tested.backend)?;
+        if let Some(step) = &tested.step {
+            write!(out, " ({step})")?;
+        }
+        write!(out, ": {}", tested.result)?;
+        if let Some(reason) = &tested.reason {
+            write!(out, ": {reason}")?;
+        }
+        writeln!(out)?;
     }
     let Some(user) = &report.user else {
         return writeln!(out, "\nThe login is refused.");

@@ -4,6 +4,7 @@ use leveret::config::secret::{Passphrase, SecretTerm};
 use serde_json::json;
 
 use super::call::Invocation;
+use super::erlang::is_atom;
 use super::output::{CommandFailure, CommandOutput, exit};
 use super::spec::{BOTH, CTL, CommandSpec, spec};
 
@@ -116,9 +117,7 @@ fn parse_term(text: &str) -> Option<SecretTerm> {
     if let Ok(number) = text.parse() {
         return Some(SecretTerm::Integer(number));
     }
-    let plain = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '@';
-    let atom = text.starts_with(|c: char| c.is_ascii_lowercase()) && text.chars().all(plain);
-    match atom {
+    match is_atom(text) {
         true => Some(SecretTerm::Atom(text.to_owned())),
         false => quoted(text).map(SecretTerm::Text),
     }

@@ -20,20 +20,20 @@ pub fn field(column: &str, value: &Value) -> String {
     }
 }
 
+/// Joins items to a list in brackets.
+fn bracketed(items: impl Iterator<Item = String>, separator: &str) -> String {
+    format!("[{}]", items.collect::<Vec<_>>().join(separator))
+}
+
 fn plain(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => escaped(text),
-        Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(plain).collect();
-            format!("[{}]", items.join(", "))
-        }
+        Value::Array(items) => bracketed(items.iter().map(plain), ", "),
         Value::Object(map) => {
-            let items = map.iter();
-            let items: Vec<String> = items
-                .map(|(key, value)| format!("{{{}, {}}}", escaped(key), plain(value)))
-                .collect();
-            format!("[{}]", items.join(", "))
+            let pair =
+                |(key, value): (&String, &Value)| format!("{{{}, {}}}", escaped(key), plain(value));
+            bracketed(map.iter().map(pair), ", ")
         }
         other => other.to_string(),
     }
@@ -62,27 +62,23 @@ pub fn quoted(text: &str) -> String {
 
 /// `[{"x-max-length",10}]`
 fn pairs(map: &Map<String, Value>) -> String {
-    let pairs = map.iter();
-    let pairs: Vec<String> = pairs
-        .map(|(key, value)| format!("{{{},{}}}", quoted(key), table_value(value)))
-        .collect();
-    format!("[{}]", pairs.join(","))
+    let pair =
+        |(key, value): (&String, &Value)| format!("{{{},{}}}", quoted(key), table_value(value));
+    bracketed(map.iter().map(pair), ",")
 }
 
 fn table_value(value: &Value) -> String {
     match value {
         Value::Null => "undefined".to_owned(),
         Value::String(text) => quoted(text),
-        Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(table_value).collect();
-            format!("[{}]", items.join(","))
-        }
+        Value::Array(items) => bracketed(items.iter().map(table_value), ","),
         Value::Object(map) => pairs(map),
         other => other.to_string(),
     }
 }
 
-fn is_atom(text: &str) -> bool {
+/// Whether text is an atom without quotes.
+pub fn is_atom(text: &str) -> bool {
     let mut chars = text.chars();
     chars.next().is_some_and(|c| c.is_ascii_lowercase())
         && chars.all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '@')
@@ -101,39 +97,28 @@ pub fn term(value: &Value) -> String {
     match value {
         Value::Null => "undefined".to_owned(),
         Value::String(text) => format!("<<{}>>", quoted(text)),
-        Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(term).collect();
-            format!("[{}]", items.join(","))
-        }
-        Value::Object(map) => {
-            let pairs = map.iter();
-            let pairs: Vec<String> = pairs
-                .map(|(key, value)| format!("{{{},{}}}", atom(key), term(value)))
-                .collect();
-            format!("[{}]", pairs.join(","))
-        }
+        Value::Array(items) => bracketed(items.iter().map(term), ","),
+        Value::Object(map) => bracketed(map.iter().map(property), ","),
         other => other.to_string(),
     }
 }
 
+/// `{key,<<"value">>}`
+fn property((key, value): (&String, &Value)) -> String {
+    format!("{{{},{}}}", atom(key), term(value))
+}
+
 /// Rows as a list of lists of pairs.
 pub fn list(columns: &[String], rows: &[Vec<Value>]) -> String {
-    let rows = rows.iter().map(|row| {
-        let pairs = columns.iter().zip(row);
-        let pairs = pairs.map(|(name, value)| format!("{{{},{}}}", atom(name), term(value)));
-        format!("[{}]", pairs.collect::<Vec<_>>().join(","))
-    });
-    format!("[{}]\n", rows.collect::<Vec<_>>().join(",\n "))
+    let row = |row: &Vec<Value>| bracketed(columns.iter().zip(row).map(property), ",");
+    bracketed(rows.iter().map(row), ",\n ") + "\n"
 }
 
 /// An application's environment as Erlang prints one.
 pub fn environment(application: &str, settings: &Value) -> String {
-    let none = Map::new();
-    let pairs = settings.as_object().unwrap_or(&none).iter();
-    let pairs: Vec<String> = pairs
-        .map(|(key, value)| format!("{{{},{}}}", atom(key), term(value)))
-        .collect();
-    format!("[{{{application},\n     [{}]}}]", pairs.join(",\n      "))
+    let settings = settings.as_object().into_iter().flatten();
+    let settings = bracketed(settings.map(property), ",\n      ");
+    format!("[{{{application},\n     {settings}}}]")
 }
 
 #[cfg(test)]

@@ -60,6 +60,7 @@ use call::{GlobalOptions, Invocation};
 use client::ControlClient;
 use output::{CommandFailure, OutputFormat, OutputOptions, exit};
 
+pub use output::align_columns;
 pub use spec::Tool;
 
 /// Builds a tool's clap definition: the global options and all of its commands.

@@ -93,6 +93,14 @@ impl Rows {
             rows: objects.iter().map(row).collect(),
         }
     }
+
+    /// Returns the fields of each row as text.
+    fn texts(&self) -> Vec<Vec<String>> {
+        let field = |(column, value): (&String, &Value)| erlang::field(column, value);
+        let row =
+            |row: &Vec<Value>| -> Vec<String> { self.columns.iter().zip(row).map(field).collect() };
+        self.rows.iter().map(row).collect()
+    }
 }
 
 /// The result of a successful command.
@@ -186,9 +194,8 @@ pub fn render(output: &CommandOutput, options: OutputOptions) -> String {
     match (output, options.format) {
         (CommandOutput::Nothing, _) => String::new(),
         (CommandOutput::Rows(rows), format) => list(rows, format, options.headers),
-        (CommandOutput::Notice(_, value), OutputFormat::Json | OutputFormat::JsonStream)
-        | (
-            CommandOutput::TextAndJson(_, value) | CommandOutput::Json(value),
+        (
+            CommandOutput::Notice(_, value) | CommandOutput::TextAndJson(_, value),
             OutputFormat::Json | OutputFormat::JsonStream,
         ) => line(value.to_string()),
         (CommandOutput::Text(text), OutputFormat::Json | OutputFormat::JsonStream) => {
@@ -227,11 +234,7 @@ fn table(rows: &Rows, headers: bool) -> String {
     if headers && !rows.rows.is_empty() {
         out += &line(rows.columns.join("\t"));
     }
-    for row in &rows.rows {
-        let fields = row.iter().zip(&rows.columns);
-        let fields: Vec<String> = fields
-            .map(|(value, column)| erlang::field(column, value))
-            .collect();
+    for fields in rows.texts() {
         out += &line(fields.join("\t"));
     }
     out
@@ -279,30 +282,14 @@ fn json(rows: &Rows) -> String {
     out + "]\n"
 }
 
+/// Draws a table with borders.
 fn pretty(rows: &Rows) -> String {
     if rows.rows.is_empty() {
         return String::new();
     }
     let mut grid = vec![rows.columns.clone()];
-    for row in &rows.rows {
-        let fields = row.iter().zip(&rows.columns);
-        grid.push(
-            fields
-                .map(|(value, column)| erlang::field(column, value))
-                .collect(),
-        );
-    }
-    draw_grid(&grid)
-}
-
-/// Draws a table with borders. The first row is the header.
-pub fn draw_grid(grid: &[Vec<String>]) -> String {
-    let columns = grid.first().map_or(0, Vec::len);
-    let width = |at: usize| {
-        let fields = grid.iter().filter_map(|row| row.get(at));
-        fields.map(|field| field.chars().count()).max().unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..columns).map(width).collect();
+    grid.extend(rows.texts());
+    let widths = column_widths(&grid);
     let rule = |left: char, middle: &str, right: char| {
         let parts: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
         format!("{left}{}{right}\n", parts.join(middle))
@@ -318,4 +305,23 @@ pub fn draw_grid(grid: &[Vec<String>]) -> String {
         out += "│\n";
     }
     out + &rule('└', "┴", '┘')
+}
+
+fn column_widths(grid: &[Vec<String>]) -> Vec<usize> {
+    let width = |at: usize| {
+        let fields = grid.iter().filter_map(|row| row.get(at));
+        fields.map(|field| field.chars().count()).max().unwrap_or(0)
+    };
+    (0..grid.first().map_or(0, Vec::len)).map(width).collect()
+}
+
+/// Returns one line for each row, without a line break. The columns are aligned, and two spaces apart.
+pub fn align_columns(grid: &[Vec<String>]) -> Vec<String> {
+    let widths = column_widths(grid);
+    let aligned = |row: &Vec<String>| {
+        let fields = row.iter().zip(&widths);
+        let padded = fields.map(|(field, width)| format!("{field:<width$}  "));
+        padded.collect::<String>().trim_end().to_owned()
+    };
+    grid.iter().map(aligned).collect()
 }
