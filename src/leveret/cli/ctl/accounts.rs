@@ -118,7 +118,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "",
         "",
         "Lists permissions in a vhost",
-        list_permissions,
+        |call| list_of_vhost(call, "permissions", "configure"),
     ),
     spec(
         BOTH,
@@ -126,7 +126,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "username",
         "",
         "Lists a user's permissions in all vhosts",
-        list_user_permissions,
+        |call| list_of_user(call, "permissions", "configure"),
     ),
     spec(
         CTL,
@@ -150,7 +150,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "",
         "",
         "Lists topic permissions in a vhost",
-        list_topic_permissions,
+        |call| list_of_vhost(call, "topic-permissions", "exchange"),
     ),
     spec(
         BOTH,
@@ -158,7 +158,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "username",
         "",
         "Lists a user's topic permissions in all vhosts",
-        list_user_topic_permissions,
+        |call| list_of_user(call, "topic-permissions", "exchange"),
     ),
 ];
 
@@ -301,15 +301,18 @@ fn list_users(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 
 /// Fails if the vhost does not exist.
 pub fn check_vhost(call: &Invocation, name: &str) -> Result<(), CommandFailure> {
-    match call.find(&api_path(&["vhosts", name]))? {
-        Some(_) => Ok(()),
-        None => Err(no_vhost(name)),
-    }
+    let vhost = call.find(&api_path(&["vhosts", name]))?;
+    vhost.map(drop).ok_or_else(|| no_vhost(name))
+}
+
+/// Fails if the user does not exist.
+pub fn check_user(call: &Invocation, name: &str) -> Result<(), CommandFailure> {
+    user(call, name).map(drop)
 }
 
 fn check_vhost_and_user(call: &Invocation, name: &str) -> Result<(), CommandFailure> {
     check_vhost(call, call.vhost())?;
-    user(call, name).map(drop)
+    check_user(call, name)
 }
 
 fn permissions_body(call: &Invocation) -> Value {
@@ -358,31 +361,6 @@ fn clear_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure>
     Ok(CommandOutput::Nothing)
 }
 
-fn list_rows(
-    call: &Invocation,
-    path: &[&str],
-    columns: &[&str],
-) -> Result<CommandOutput, CommandFailure> {
-    let rows = call.list(&api_path(path))?;
-    Ok(CommandOutput::Rows(Rows::of(columns, &rows)))
-}
-
-fn list_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let vhost = call.vhost();
-    call.banner(format!("Listing permissions for vhost \"{vhost}\" ..."));
-    check_vhost(call, vhost)?;
-    let path = ["vhosts", vhost, "permissions"];
-    list_rows(call, &path, &["user", "configure", "write", "read"])
-}
-
-fn list_user_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let name = call.arg("username");
-    call.banner(format!("Listing permissions for user \"{name}\" ..."));
-    user(call, name)?;
-    let path = ["users", name, "permissions"];
-    list_rows(call, &path, &["vhost", "configure", "write", "read"])
-}
-
 fn set_topic_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (name, vhost, exchange) = (call.arg("username"), call.vhost(), call.arg("exchange"));
     call.banner(format!(
@@ -410,20 +388,30 @@ fn clear_topic_permissions(call: &Invocation) -> Result<CommandOutput, CommandFa
     Ok(CommandOutput::Nothing)
 }
 
-fn list_topic_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let vhost = call.vhost();
-    call.banner(format!(
-        "Listing topic permissions for vhost \"{vhost}\" ..."
-    ));
+/// Lists a vhost's `permissions` or `topic-permissions`. The two kinds differ only in `column`.
+fn list_of_vhost(
+    call: &Invocation,
+    kind: &str,
+    column: &str,
+) -> Result<CommandOutput, CommandFailure> {
+    let (vhost, title) = (call.vhost(), kind.replace('-', " "));
+    call.banner(format!("Listing {title} for vhost \"{vhost}\" ..."));
     check_vhost(call, vhost)?;
-    let path = ["vhosts", vhost, "topic-permissions"];
-    list_rows(call, &path, &["user", "exchange", "write", "read"])
+    let rows = call.list(&api_path(&["vhosts", vhost, kind]))?;
+    let columns = ["user", column, "write", "read"];
+    Ok(CommandOutput::Rows(Rows::of(&columns, &rows)))
 }
 
-fn list_user_topic_permissions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let name = call.arg("username");
-    call.banner(format!("Listing topic permissions for user \"{name}\" ..."));
-    user(call, name)?;
-    let path = ["users", name, "topic-permissions"];
-    list_rows(call, &path, &["vhost", "exchange", "write", "read"])
+/// Like [`list_of_vhost`], for a user.
+fn list_of_user(
+    call: &Invocation,
+    kind: &str,
+    column: &str,
+) -> Result<CommandOutput, CommandFailure> {
+    let (name, title) = (call.arg("username"), kind.replace('-', " "));
+    call.banner(format!("Listing {title} for user \"{name}\" ..."));
+    check_user(call, name)?;
+    let rows = call.list(&api_path(&["users", name, kind]))?;
+    let columns = ["vhost", column, "write", "read"];
+    Ok(CommandOutput::Rows(Rows::of(&columns, &rows)))
 }

@@ -8,7 +8,7 @@ use super::inspect::{active_alarms, describe_alarm, local_node_name};
 use super::listener_checks::{
     check_port_connectivity, check_port_listener, check_protocol_listener,
 };
-use super::output::{CommandFailure, CommandOutput, check_result, exit};
+use super::output::{CommandFailure, CommandOutput, check_passed, check_result, exit};
 use super::spec::{BOTH, CommandSpec, DIAG, QUEUES, UPGRADE, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
@@ -50,7 +50,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "",
         "",
         "Checks that the node has no resource alarms",
-        check_local_alarms,
+        |call| run_alarm_check(call, true),
     ),
     spec(
         DIAG,
@@ -58,7 +58,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "",
         "",
         "Checks that no node has resource alarms",
-        check_alarms,
+        |call| run_alarm_check(call, false),
     ),
     spec(
         DIAG,
@@ -241,7 +241,7 @@ fn run_alarm_check(call: &Invocation, local: bool) -> Result<CommandOutput, Comm
             true => format!("Node {node} reported no local alarms"),
             false => format!("Node {node} reported no alarms, local or clusterwide"),
         };
-        return check_result(true, text, json!({"result": "ok"}));
+        return check_passed(text);
     }
     let kind = if local { "local alarms" } else { "alarms" };
     let lines: Vec<String> = raised.iter().map(describe_alarm).collect();
@@ -253,14 +253,6 @@ fn run_alarm_check(call: &Invocation, local: bool) -> Result<CommandOutput, Comm
     check_result(false, text, value)
 }
 
-fn check_local_alarms(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    run_alarm_check(call, true)
-}
-
-fn check_alarms(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    run_alarm_check(call, false)
-}
-
 /// Runs one of the management API's health checks.
 pub fn run_api_check(
     call: &Invocation,
@@ -269,14 +261,12 @@ pub fn run_api_check(
     failure_text: &str,
 ) -> Result<CommandOutput, CommandFailure> {
     let reply = call.request("GET", &format!("/api/health/checks/{path}"), None)?;
-    match reply.is_success() {
-        true => check_result(true, success, json!({"result": "ok"})),
-        false => {
-            let (mut value, reason) = (reply.value.clone(), failure_reason(&reply));
-            value["result"] = json!("error");
-            check_result(false, format!("{failure_text}: {reason}"), value)
-        }
+    if reply.is_success() {
+        return check_passed(success);
     }
+    let (reason, mut value) = (failure_reason(&reply), reply.value);
+    value["result"] = json!("error");
+    check_result(false, format!("{failure_text}: {reason}"), value)
 }
 
 fn check_virtual_hosts(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -336,27 +326,23 @@ fn check_mirroring_policy(call: &Invocation) -> Result<CommandOutput, CommandFai
         keys.iter()
             .any(|key| policy["definition"].get(key).is_some())
     });
-    match mirroring.is_empty() {
-        true => check_result(
-            true,
-            "Cluster reported no policies that enable classic queue mirroring".to_owned(),
-            json!({"result": "ok"}),
-        ),
-        false => {
-            let text =
-                "Cluster reported some policies that enable classic queue mirroring".to_owned();
-            check_result(
-                false,
-                text,
-                json!({"result": "error", "policies": mirroring}),
-            )
-        }
+    if mirroring.is_empty() {
+        return check_passed("Cluster reported no policies that enable classic queue mirroring");
     }
+    let text = "Cluster reported some policies that enable classic queue mirroring".to_owned();
+    let value = json!({"result": "error", "policies": mirroring});
+    check_result(false, text, value)
 }
 
 /// Whether this node is the only one in its cluster.
 pub fn is_single_node(call: &Invocation) -> Result<bool, CommandFailure> {
     Ok(call.list("/api/nodes?columns=name")?.len() < 2)
+}
+
+fn single_node_text(node: &str) -> String {
+    format!(
+        "Node {node} seems to be the only one in a single node cluster, the check does not apply"
+    )
 }
 
 /// Prints the warning of the check `node-is-quorum-critical`, which names the messages that a stop would lose.
@@ -372,20 +358,11 @@ fn check_quorum_critical(call: &Invocation) -> Result<CommandOutput, CommandFail
         "Checking if node {node} is critical for quorum of any quorum queues ..."
     ));
     call.check_node()?;
-    warn_of_loss(
-        &call
-            .request("GET", "/api/health/checks/node-is-quorum-critical", None)?
-            .value,
-    );
+    let reply = call.request("GET", "/api/health/checks/node-is-quorum-critical", None)?;
+    warn_of_loss(&reply.value);
     if is_single_node(call)? {
-        let text = format!(
-            "Node {node} seems to be the only one in a single node cluster, the check does not apply"
-        );
-        return check_result(
-            true,
-            text,
-            json!({"result": "ok", "message": "single node cluster"}),
-        );
+        let value = json!({"result": "ok", "message": "single node cluster"});
+        return check_result(true, single_node_text(node), value);
     }
     let success = format!("Node {node} reported no quorum queues with minimum quorum");
     run_api_check(
@@ -403,14 +380,12 @@ fn check_mirror_critical(call: &Invocation) -> Result<CommandOutput, CommandFail
     ));
     call.check_node()?;
     let text = match is_single_node(call)? {
-        true => format!(
-            "Node {node} seems to be the only one in a single node cluster, the check does not apply"
-        ),
+        true => single_node_text(node),
         false => format!(
             "Node {node} reported no classic mirrored queues without online synchronised mirrors"
         ),
     };
-    check_result(true, text, json!({"result": "ok"}))
+    check_passed(text)
 }
 
 fn check_initial_sync(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -421,7 +396,7 @@ fn check_initial_sync(call: &Invocation) -> Result<CommandOutput, CommandFailure
     call.check_node()?;
     let text = format!("Node {node} reported no queues with promotable replicas");
     call.about()?;
-    check_result(true, text, json!({"result": "ok"}))
+    check_passed(text)
 }
 
 fn node_health_check(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -435,11 +410,7 @@ fn node_health_check(call: &Invocation) -> Result<CommandOutput, CommandFailure>
         );
     }
     run_alarm_check(call, true)?;
-    check_result(
-        true,
-        "Health check passed".to_owned(),
-        json!({"result": "ok"}),
-    )
+    check_passed("Health check passed")
 }
 
 fn metadata_store_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

@@ -143,9 +143,9 @@ fn encode(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Encrypting value to be used in advanced.config...");
     let term = parse_term(call.arg("value"));
     let term = term.ok_or_else(|| {
-        CommandFailure::new(
+        CommandFailure::error(
             exit::DATA,
-            "Error:\nthe value must be an Erlang binary, a string, an atom or a number",
+            "the value must be an Erlang binary, a string, an atom or a number",
         )
     })?;
     let sealed = passphrase(call)?.encrypt(&term, rand::random());

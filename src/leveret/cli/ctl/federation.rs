@@ -1,7 +1,5 @@
 //! Commands that list and restart federation links.
 
-use serde_json::{Value, json};
-
 use super::call::Invocation;
 use super::client::api_path;
 use super::output::{CommandFailure, CommandOutput, Rows};
@@ -54,30 +52,10 @@ fn federation_status(call: &Invocation) -> Result<CommandOutput, CommandFailure>
         false => ("federation links", "/api/federation-links"),
     };
     call.banner(format!("Listing {which} on node {}...", call.node()));
-    let row = |link: &Value| {
-        let field = |column| {
-            Some(
-                &link[if column == "last_changed" {
-                    "timestamp"
-                } else {
-                    column
-                }],
-            )
-            .filter(|value| !value.is_null())
-        };
-        Value::Object(
-            COLUMNS
-                .into_iter()
-                .map(|column| {
-                    (
-                        column.to_owned(),
-                        field(column).cloned().unwrap_or(json!("")),
-                    )
-                })
-                .collect(),
-        )
-    };
-    let rows: Vec<Value> = call.list(path)?.iter().map(row).collect();
+    let mut rows = call.list(path)?;
+    for row in &mut rows {
+        row["last_changed"] = row["timestamp"].clone();
+    }
     Ok(CommandOutput::Rows(Rows::of(&COLUMNS, &rows)))
 }
 
@@ -93,18 +71,8 @@ fn restart_link(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         .find(|link| link["id"] == id);
     let link =
         link.ok_or_else(|| CommandFailure::unavailable("Link with the given ID was not found"))?;
-    let text = |key: &str| link[key].as_str().unwrap_or_default();
-    call.send(
-        "DELETE",
-        &api_path(&[
-            "federation-links",
-            "vhost",
-            text("vhost"),
-            id,
-            text("node"),
-            "restart",
-        ]),
-        None,
-    )?;
+    let [vhost, node] = ["vhost", "node"].map(|key| link[key].as_str().unwrap_or_default());
+    let path = api_path(&["federation-links", "vhost", vhost, id, node, "restart"]);
+    call.send("DELETE", &path, None)?;
     Ok(CommandOutput::Nothing)
 }

@@ -1,9 +1,11 @@
 //! Commands that inspect a node: listeners, alarms, memory, versions and environment.
 
 use leveret_api_types::rabbitmq::{ERLANG_FULL_VERSION, ERLANG_VERSION};
+use leveret_api_types::rows::NodeRow;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::call::Invocation;
+use super::call::{Invocation, decode_body};
 use super::client::api_path;
 use super::erlang;
 use super::output::{CommandFailure, CommandOutput, Rows};
@@ -94,8 +96,10 @@ pub static COMMANDS: &[CommandSpec] = &[
 ];
 
 /// One of the node's listeners.
+#[derive(Deserialize)]
 pub struct ListenerInfo {
     /// The address.
+    #[serde(rename = "ip_address")]
     pub ip: String,
     /// The port.
     pub port: u16,
@@ -148,17 +152,23 @@ impl ListenerInfo {
             self.purpose()
         )
     }
+}
 
-    /// Formats the listener as JSON.
-    pub fn json(&self, node: &str) -> Value {
+/// Formats listeners of `node` as JSON.
+pub fn listeners_json<'a>(
+    listeners: impl IntoIterator<Item = &'a ListenerInfo>,
+    node: &str,
+) -> Value {
+    let row = |listener: &ListenerInfo| {
         json!({
-            "interface": self.interface(),
+            "interface": listener.interface(),
             "node": node,
-            "port": self.port,
-            "protocol": self.protocol,
-            "purpose": self.purpose(),
+            "port": listener.port,
+            "protocol": listener.protocol,
+            "purpose": listener.purpose(),
         })
-    }
+    };
+    listeners.into_iter().map(row).collect()
 }
 
 /// Returns the name of the local node.
@@ -176,21 +186,9 @@ pub fn local_node_name(call: &Invocation) -> Result<String, CommandFailure> {
 pub fn listeners(call: &Invocation) -> Result<Vec<ListenerInfo>, CommandFailure> {
     let overview = call.get("/api/overview?disable_stats=true")?;
     let own = local_node_name(call)?;
-    let rows = overview["listeners"]
-        .as_array()
-        .cloned()
-        .unwrap_or_default();
-    let rows = rows.iter().filter(|row| row["node"] == *own);
-    Ok(rows
-        .map(|row| ListenerInfo {
-            ip: row["ip_address"].as_str().unwrap_or_default().to_owned(),
-            port: row["port"]
-                .as_u64()
-                .and_then(|port| u16::try_from(port).ok())
-                .unwrap_or(0),
-            protocol: row["protocol"].as_str().unwrap_or_default().to_owned(),
-        })
-        .collect())
+    let rows = overview["listeners"].as_array().into_iter().flatten();
+    let rows = rows.filter(|row| row["node"] == *own);
+    rows.map(decode_body::<ListenerInfo>).collect()
 }
 
 /// Returns the active alarms of one node or of all nodes, as pairs of node and resource.
@@ -214,6 +212,12 @@ pub fn active_alarms(
         }
     }
     Ok(raised)
+}
+
+/// Formats alarms as JSON.
+pub fn alarms_json(alarms: &[(String, String)]) -> Value {
+    let row = |(node, resource): &(String, String)| json!({"node": node, "resource": resource});
+    alarms.iter().map(row).collect()
 }
 
 /// Describes an alarm as RabbitMQ does.
@@ -287,10 +291,7 @@ fn list_listeners(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.check_node()?;
     let listeners = listeners(call)?;
     let lines: Vec<String> = listeners.iter().map(ListenerInfo::line).collect();
-    let all: Value = listeners
-        .iter()
-        .map(|listener| listener.json(node))
-        .collect();
+    let all = listeners_json(&listeners, node);
     let value = json!({"result": "ok", "node": node, "listeners": all});
     Ok(CommandOutput::TextAndJson(lines.join("\n"), value))
 }
@@ -301,10 +302,7 @@ fn alarms(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         "Asking node {node} to report any known resource alarms ..."
     ));
     let raised = active_alarms(call, None)?;
-    let shown: Vec<Value> = raised
-        .iter()
-        .map(|(node, resource)| json!({"node": node, "resource": resource}))
-        .collect();
+    let shown = alarms_json(&raised);
     let text = match raised.is_empty() {
         true => format!("Node {node} reported no alarms, local or clusterwide"),
         false => raised
@@ -327,25 +325,35 @@ pub fn format_decimal(number: f64, places: usize) -> String {
     }
 }
 
-/// Returns the node's memory categories, largest first, and the complete JSON breakdown.
+/// Returns the breakdown of the node's memory.
 ///
 /// # Errors
 /// The node is unreachable.
-pub fn memory(call: &Invocation) -> Result<(Vec<(String, u64)>, Value), CommandFailure> {
+pub fn memory(call: &Invocation) -> Result<Value, CommandFailure> {
     let own = local_node_name(call)?;
     let response = call.get(&api_path(&["nodes", &own, "memory"]))?;
     let all = response["memory"].as_object().cloned().unwrap_or_default();
-    let parts = all
-        .iter()
-        .filter_map(|(name, value)| Some((name.clone(), value.as_u64()?)));
+    Ok(Value::Object(all))
+}
+
+/// Returns the name, bytes and formatted percentage of each category in a breakdown, largest first.
+#[allow(clippy::cast_precision_loss)]
+pub fn memory_categories(memory: &Value) -> Vec<(String, u64, String)> {
+    let all = memory.as_object().into_iter().flatten();
+    let parts = all.filter_map(|(name, value)| Some((name.clone(), value.as_u64()?)));
     let mut parts: Vec<(String, u64)> = parts.collect();
     parts.sort_by(|(a, x), (b, y)| y.cmp(x).then_with(|| a.cmp(b)));
-    Ok((parts, Value::Object(all)))
+    let total: u64 = parts.iter().map(|(_, bytes)| bytes).sum();
+    let share = |bytes: u64| format_decimal(100.0 * bytes as f64 / total.max(1) as f64, 2);
+    let parts = parts.into_iter();
+    parts
+        .map(|(name, bytes)| (name, bytes, share(bytes)))
+        .collect()
 }
 
 /// Converts bytes to the given unit, or returns `None` if the unit is unknown.
 #[allow(clippy::cast_precision_loss)]
-pub fn in_unit(bytes: u64, unit: &str) -> Option<f64> {
+fn in_unit(bytes: u64, unit: &str) -> Option<f64> {
     let size = match unit.to_lowercase().as_str() {
         "bytes" => return Some(bytes as f64),
         "kb" => 1e3,
@@ -357,30 +365,39 @@ pub fn in_unit(bytes: u64, unit: &str) -> Option<f64> {
     Some(bytes as f64 / size)
 }
 
-#[allow(clippy::cast_precision_loss)]
-fn memory_breakdown(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+/// Returns the value of `--unit`.
+///
+/// # Errors
+/// The unit is unknown.
+pub fn size_unit(call: &Invocation) -> Result<String, CommandFailure> {
     let unit = call.optional_arg("unit").unwrap_or("gb").to_lowercase();
-    if in_unit(0, &unit).is_none() {
-        return Err(CommandFailure::usage(format!(
+    match in_unit(0, &unit) {
+        Some(_) => Ok(unit),
+        None => Err(CommandFailure::usage(format!(
             "unit '{unit}' is not supported. Please use one of: bytes, mb, gb"
-        )));
+        ))),
     }
+}
+
+/// Formats bytes in a unit from [`size_unit`].
+pub fn format_bytes(bytes: u64, unit: &str) -> String {
+    let size = in_unit(bytes, unit).unwrap_or_default();
+    format!("{} {unit}", format_decimal(size, 4))
+}
+
+fn memory_breakdown(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
+    let unit = size_unit(call)?;
     call.banner(format!(
         "Reporting memory breakdown on node {}...",
         call.node()
     ));
     call.check_node()?;
-    let (parts, _) = memory(call)?;
-    let total: u64 = parts.iter().map(|(_, bytes)| bytes).sum();
-    let percent = |bytes: u64| 100.0 * bytes as f64 / total.max(1) as f64;
     let mut text = String::new();
     let mut value = Map::new();
-    for (name, bytes) in &parts {
-        let size = in_unit(*bytes, &unit).unwrap_or_default();
-        let share = format_decimal(percent(*bytes), 2);
-        text += &format!("{name}: {} {unit} ({share}%)\n", format_decimal(size, 4));
+    for (name, bytes, share) in memory_categories(&memory(call)?) {
+        text += &format!("{name}: {} ({share}%)\n", format_bytes(bytes, &unit));
         let share: f64 = share.parse().unwrap_or_default();
-        value.insert(name.clone(), json!({"bytes": bytes, "percentage": share}));
+        value.insert(name, json!({"bytes": bytes, "percentage": share}));
     }
     Ok(CommandOutput::TextAndJson(text, Value::Object(value)))
 }
@@ -416,11 +433,8 @@ fn os_env(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 
 fn discover_peers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Discovering peers of node {} ...", call.node()));
-    let nodes = call.list("/api/nodes?columns=name")?;
-    let names: Vec<&str> = nodes
-        .iter()
-        .filter_map(|row| row["name"].as_str())
-        .collect();
+    let nodes: Vec<NodeRow> = call.get_as("/api/nodes?columns=name")?;
+    let names: Vec<String> = nodes.into_iter().map(|row| row.name).collect();
     Ok(CommandOutput::Text(names.join("\n")))
 }
 

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use leveret::config::value;
 use leveret_api_types::control::ForgetRequest;
-use leveret_api_types::rows::NodeRow;
 use serde_json::json;
 
 use super::call::{Invocation, failure_reason};
 use super::checks::{is_single_node, warn_of_loss};
+use super::listing::running_nodes;
 use super::no_effect::no_op;
 use super::output::{CommandFailure, CommandOutput, exit};
 use super::spec::{CTL, CommandSpec, DIAG, UPGRADE, spec};
@@ -277,21 +277,28 @@ fn stop(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     }
 }
 
+/// Sends a command to the process of the target node, which must be the local one.
+pub fn command_process(
+    call: &Invocation,
+    verb: &str,
+    body: &str,
+) -> Result<CommandOutput, CommandFailure> {
+    call.check_node()?;
+    call.send_process_command(verb, body)?;
+    Ok(CommandOutput::Nothing)
+}
+
 fn stop_app(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Stopping rabbit application on node {} ...",
         call.node()
     ));
-    call.check_node()?;
-    call.send_process_command("stop_app", "")?;
-    Ok(CommandOutput::Nothing)
+    command_process(call, "stop_app", "")
 }
 
 fn start_app(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Starting node {} ...", call.node()));
-    call.check_node()?;
-    call.send_process_command("start_app", "")?;
-    Ok(CommandOutput::Nothing)
+    command_process(call, "start_app", "")
 }
 
 fn reset(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -301,17 +308,13 @@ fn reset(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         "Forcefully resetting"
     };
     call.banner(format!("{how} node {} ...", call.node()));
-    call.check_node()?;
-    call.send_process_command(call.name, "")?;
-    Ok(CommandOutput::Nothing)
+    command_process(call, call.name, "")
 }
 
 fn join_cluster(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (node, target) = (call.node(), call.arg("member"));
     call.banner(format!("Clustering node {node} with {target}"));
-    call.check_node()?;
-    call.send_process_command("join", target)?;
-    Ok(CommandOutput::Nothing)
+    command_process(call, "join", target)
 }
 
 fn forget_cluster_node(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -363,12 +366,7 @@ fn await_online_nodes(call: &Invocation) -> Result<CommandOutput, CommandFailure
         call.node()
     ));
     call.about()?;
-    let online = || {
-        let Ok(nodes) = call.get_as::<Vec<NodeRow>>("/api/nodes") else {
-            return Ok(false);
-        };
-        Ok(nodes.iter().filter(|row| row.running).count() >= count)
-    };
+    let online = || Ok(running_nodes(call).is_ok_and(|nodes| nodes.len() >= count));
     match call.wait_until(Duration::from_secs(seconds), online)? {
         true => Ok(CommandOutput::Nothing),
         false => Err(CommandFailure::error(
@@ -392,9 +390,7 @@ fn set_log_level(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
             "level {level} is not supported. Try one of debug, info, notice, warning, error, critical, none"
         )));
     }
-    call.check_node()?;
-    call.send_process_command("log_level", level)?;
-    Ok(CommandOutput::Nothing)
+    command_process(call, "log_level", level)
 }
 
 fn set_memory_high_watermark(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::accounts::check_vhost;
-use super::call::{Invocation, no_user};
+use super::accounts::{check_user, check_vhost};
+use super::call::Invocation;
 use super::client::api_path;
 use super::output::{CommandFailure, CommandOutput, Rows, exit};
 use super::spec::{BOTH, CTL, CommandSpec, spec};
@@ -15,7 +15,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "definition",
         "",
         "Sets limits of a vhost",
-        set_vhost_limits,
+        |call| set(call, &VHOST, call.vhost()),
     ),
     spec(
         CTL,
@@ -31,7 +31,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "",
         "global",
         "Lists limits of a vhost, or of all with --global",
-        list_vhost_limits,
+        |call| list(call, &VHOST, call.vhost()),
     ),
     spec(
         CTL,
@@ -39,7 +39,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "username definition",
         "",
         "Sets limits of a user",
-        set_user_limits,
+        |call| set(call, &USER, call.arg("username")),
     ),
     spec(
         CTL,
@@ -55,12 +55,28 @@ pub static COMMANDS: &[CommandSpec] = &[
         "",
         "user= global",
         "Lists limits of a user, or of all with --global",
-        list_user_limits,
+        |call| list(call, &USER, call.optional_arg("user").unwrap_or("guest")),
     ),
 ];
 
-const VHOST_LIMITS: [&str; 2] = ["max-connections", "max-queues"];
-const USER_LIMITS: [&str; 2] = ["max-connections", "max-channels"];
+/// A kind of object that has limits.
+struct LimitOwner {
+    kind: &'static str,
+    limits: [&'static str; 2],
+    /// Fails if the named object does not exist.
+    check: fn(&Invocation, &str) -> Result<(), CommandFailure>,
+}
+
+const VHOST: LimitOwner = LimitOwner {
+    kind: "vhost",
+    limits: ["max-connections", "max-queues"],
+    check: check_vhost,
+};
+const USER: LimitOwner = LimitOwner {
+    kind: "user",
+    limits: ["max-connections", "max-channels"],
+    check: check_user,
+};
 
 /// Parses a JSON object of limits. All are validated before any is set.
 fn limits(text: &str, known: &[&str]) -> Result<Vec<(String, i64)>, CommandFailure> {
@@ -83,17 +99,15 @@ fn limits(text: &str, known: &[&str]) -> Result<Vec<(String, i64)>, CommandFailu
     Ok(limits)
 }
 
-fn set_vhost_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let (vhost, text) = (call.vhost(), call.arg("definition"));
+fn set(call: &Invocation, owner: &LimitOwner, name: &str) -> Result<CommandOutput, CommandFailure> {
+    let (kind, text) = (owner.kind, call.arg("definition"));
     call.banner(format!(
-        "Setting vhost limits to \"{text}\" for vhost \"{vhost}\" ..."
+        "Setting {kind} limits to \"{text}\" for {kind} \"{name}\" ..."
     ));
-    check_vhost(call, vhost)?;
-    for (name, value) in limits(text, &VHOST_LIMITS)? {
-        call.put(
-            &api_path(&["vhost-limits", vhost, &name]),
-            &json!({"value": value}),
-        )?;
+    (owner.check)(call, name)?;
+    for (limit, value) in limits(text, &owner.limits)? {
+        let path = api_path(&[format!("{kind}-limits").as_str(), name, limit.as_str()]);
+        call.put(&path, &json!({"value": value}))?;
     }
     Ok(CommandOutput::Nothing)
 }
@@ -102,64 +116,35 @@ fn clear_vhost_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure
     let vhost = call.vhost();
     call.banner(format!("Clearing vhost \"{vhost}\" limits ..."));
     check_vhost(call, vhost)?;
-    for name in VHOST_LIMITS {
+    for name in VHOST.limits {
         call.send("DELETE", &api_path(&["vhost-limits", vhost, name]), None)?;
     }
     Ok(CommandOutput::Nothing)
 }
 
-/// Formats the limits of `name` as one line, or all limits as a table.
-fn limits_output(rows: &[Value], kind: &str, name: Option<&str>) -> CommandOutput {
-    let Some(name) = name else {
-        let rows = rows
-            .iter()
-            .map(|row| json!({kind: row[kind], "limits": row["value"].to_string()}));
-        return CommandOutput::Rows(Rows::of(&[kind, "limits"], &rows.collect::<Vec<_>>()));
-    };
-    let own = rows.iter().find(|row| row[kind] == name);
-    let limits = own.map_or_else(|| json!({}), |row| row["value"].clone());
-    CommandOutput::TextAndJson(limits.to_string(), limits)
-}
-
-fn list_vhost_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let vhost = call.vhost();
-    let one = (!call.is_set("global")).then_some(vhost);
-    match one {
-        Some(_) => call.banner(format!("Listing limits for vhost \"{vhost}\" ...")),
-        None => call.banner("Listing limits for all vhosts ..."),
+/// Shows the limits of `name` as one line, or with `--global` all limits as a table.
+fn list(
+    call: &Invocation,
+    owner: &LimitOwner,
+    name: &str,
+) -> Result<CommandOutput, CommandFailure> {
+    let kind = owner.kind;
+    let path = format!("/api/{kind}-limits");
+    if call.is_set("global") {
+        call.banner(format!("Listing limits for all {kind}s ..."));
+        let row = |row: &Value| json!({kind: row[kind], "limits": row["value"].to_string()});
+        let rows: Vec<Value> = call.list(&path)?.iter().map(row).collect();
+        return Ok(CommandOutput::Rows(Rows::of(&[kind, "limits"], &rows)));
     }
-    if one.is_some() {
-        check_vhost(call, vhost)?;
-    }
-    let rows = call.list("/api/vhost-limits")?;
-    let none = one.is_some_and(|vhost| !rows.iter().any(|row| row["vhost"] == vhost));
-    match none {
+    call.banner(format!("Listing limits for {kind} \"{name}\" ..."));
+    (owner.check)(call, name)?;
+    let rows = call.list(&path)?;
+    Ok(match rows.iter().find(|row| row[kind] == name) {
+        Some(row) => CommandOutput::TextAndJson(row["value"].to_string(), row["value"].clone()),
         // RabbitMQ prints an empty line here, or an empty list as JSON.
-        true => Ok(CommandOutput::TextAndJson(String::new(), json!([]))),
-        false => Ok(limits_output(&rows, "vhost", one)),
-    }
-}
-
-fn check_user(call: &Invocation, name: &str) -> Result<(), CommandFailure> {
-    match call.find(&api_path(&["users", name]))? {
-        Some(_) => Ok(()),
-        None => Err(no_user(name)),
-    }
-}
-
-fn set_user_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let (name, text) = (call.arg("username"), call.arg("definition"));
-    call.banner(format!(
-        "Setting user limits to \"{text}\" for user \"{name}\" ..."
-    ));
-    check_user(call, name)?;
-    for (limit, value) in limits(text, &USER_LIMITS)? {
-        call.put(
-            &api_path(&["user-limits", name, &limit]),
-            &json!({"value": value}),
-        )?;
-    }
-    Ok(CommandOutput::Nothing)
+        None if kind == "vhost" => CommandOutput::TextAndJson(String::new(), json!([])),
+        None => CommandOutput::TextAndJson("{}".to_owned(), json!({})),
+    })
 }
 
 fn clear_user_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -169,30 +154,15 @@ fn clear_user_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure>
     ));
     check_user(call, name)?;
     let all = wanted == "all";
-    if !all && !USER_LIMITS.contains(&wanted) {
+    if !all && !USER.limits.contains(&wanted) {
         let text =
             format!("Validation failed\n\nUnrecognised terms [<<\"{wanted}\">>] in limits\n");
         return Err(CommandFailure::error(exit::DATA, text));
     }
-    for limit in USER_LIMITS
-        .into_iter()
-        .filter(|limit| all || *limit == wanted)
-    {
-        call.send("DELETE", &api_path(&["user-limits", name, limit]), None)?;
+    for limit in USER.limits {
+        if all || limit == wanted {
+            call.send("DELETE", &api_path(&["user-limits", name, limit]), None)?;
+        }
     }
     Ok(CommandOutput::Nothing)
-}
-
-fn list_user_limits(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let name = call.optional_arg("user").unwrap_or("guest");
-    let one = (!call.is_set("global")).then_some(name);
-    match one {
-        Some(_) => call.banner(format!("Listing limits for user \"{name}\" ...")),
-        None => call.banner("Listing limits for all users ..."),
-    }
-    if one.is_some() {
-        check_user(call, name)?;
-    }
-    let rows = call.list("/api/user-limits")?;
-    Ok(limits_output(&rows, "user", one))
 }

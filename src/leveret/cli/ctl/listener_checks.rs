@@ -3,10 +3,10 @@
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::call::Invocation;
-use super::inspect::listeners;
+use super::inspect::{listeners, listeners_json};
 use super::output::{CommandFailure, CommandOutput, check_result, exit};
 
 /// Timeout for connecting to one port.
@@ -39,31 +39,22 @@ pub fn check_port_connectivity(call: &Invocation) -> Result<CommandOutput, Comma
     ports.sort_unstable();
     ports.dedup();
     let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
-    let shown = |all: &[&super::inspect::ListenerInfo]| -> Value {
-        all.iter().map(|listener| listener.json(node)).collect()
-    };
     if failed.is_empty() {
-        let all: Vec<_> = listeners.iter().collect();
         let text = format!(
             "Successfully connected to ports {} on node {node}.",
             ports.join(", ")
         );
-        return check_result(
-            true,
-            text,
-            json!({"result": "ok", "node": node, "listeners": shown(&all)}),
-        );
+        let value =
+            json!({"result": "ok", "node": node, "listeners": listeners_json(&listeners, node)});
+        return check_result(true, text, value);
     }
     let lines: Vec<String> = failed.iter().map(|listener| listener.line()).collect();
     let text = format!(
         "Connection to ports of the following listeners on node {node} failed: \n{}",
         lines.join("\n")
     );
-    check_result(
-        false,
-        text,
-        json!({"result": "error", "node": node, "failures": shown(&failed)}),
-    )
+    let value = json!({"result": "error", "node": node, "failures": listeners_json(failed, node)});
+    check_result(false, text, value)
 }
 
 pub fn check_port_listener(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -87,10 +78,7 @@ pub fn check_port_listener(call: &Invocation) -> Result<CommandOutput, CommandFa
     let mut ports: Vec<u16> = listeners.iter().map(|listener| listener.port).collect();
     ports.sort_unstable();
     let shown: Vec<String> = ports.iter().map(u16::to_string).collect();
-    let all: Value = listeners
-        .iter()
-        .map(|listener| listener.json(node))
-        .collect();
+    let all = listeners_json(&listeners, node);
     let mut failure = CommandFailure::new(
         exit::UNAVAILABLE,
         format!(
@@ -122,10 +110,7 @@ pub fn check_protocol_listener(call: &Invocation) -> Result<CommandOutput, Comma
     let mut protocols: Vec<&str> = listeners.iter().map(|one| one.protocol.as_str()).collect();
     protocols.sort_unstable();
     protocols.dedup();
-    let all: Value = listeners
-        .iter()
-        .map(|listener| listener.json(node))
-        .collect();
+    let all = listeners_json(&listeners, node);
     let text = format!(
         "No listener for protocol {protocol} is active on node {node}. Found listeners for the following protocols: {}",
         protocols.join(", ")

@@ -5,8 +5,9 @@ use std::io::Write;
 use leveret_api_types::control::MessageSizeBucket;
 use serde_json::{Value, json};
 
-use super::call::{Invocation, decode_body};
+use super::call::Invocation;
 use super::inspect::format_decimal;
+use super::lifecycle::command_process;
 use super::output::{CommandFailure, CommandOutput, Rows};
 use super::spec::{CTL, CommandSpec, DIAG, spec};
 
@@ -97,9 +98,7 @@ fn log_tail_stream(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 
 fn rotate_logs(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Rotating logs for node {} ...", call.node()));
-    call.check_node()?;
-    call.send_process_command("rotate_logs", "")?;
-    Ok(CommandOutput::Nothing)
+    command_process(call, "rotate_logs", "")
 }
 
 #[allow(clippy::cast_precision_loss)]
@@ -109,7 +108,7 @@ fn message_size_stats(call: &Invocation) -> Result<CommandOutput, CommandFailure
         call.node()
     ));
     call.check_node()?;
-    let classes: Vec<MessageSizeBucket> = decode_body(&call.get("/control/message_sizes")?)?;
+    let classes: Vec<MessageSizeBucket> = call.get_as("/control/message_sizes")?;
     let total = classes.iter().map(|class| class.count).sum::<u64>().max(1);
     let mut lower_bound = "0B".to_owned();
     let rows: Vec<Value> = classes

@@ -134,6 +134,11 @@ pub fn check_result(
     Err(failure)
 }
 
+/// Builds the result of a check that has passed and has no details.
+pub fn check_passed(text: impl Into<String>) -> Result<CommandOutput, CommandFailure> {
+    check_result(true, text.into(), serde_json::json!({"result": "ok"}))
+}
+
 /// The format selected with `--formatter`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OutputFormat {

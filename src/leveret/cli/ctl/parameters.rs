@@ -19,7 +19,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         POLICY,
         POLICY_OPTIONS,
         "Sets or updates a policy",
-        set_policy,
+        |call| set(call, &USER, "policy"),
     ),
     spec(
         CTL,
@@ -27,7 +27,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "name",
         "",
         "Removes a policy",
-        clear_policy,
+        |call| clear(call, &USER),
     ),
     spec(
         BOTH,
@@ -35,7 +35,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "",
         "",
         "Lists policies of a vhost",
-        list_policies,
+        |call| list(call, &USER),
     ),
     spec(
         CTL,
@@ -43,7 +43,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         POLICY,
         POLICY_OPTIONS,
         "Sets an operator policy, which limits users' policies",
-        set_operator_policy,
+        |call| set(call, &OPERATOR, "operator policy override"),
     ),
     spec(
         CTL,
@@ -51,7 +51,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "name",
         "",
         "Removes an operator policy",
-        clear_operator_policy,
+        |call| clear(call, &OPERATOR),
     ),
     spec(
         BOTH,
@@ -59,7 +59,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "",
         "",
         "Lists operator policies of a vhost",
-        list_operator_policies,
+        |call| list(call, &OPERATOR),
     ),
     spec(
         BOTH,
@@ -200,14 +200,6 @@ fn set(call: &Invocation, kind: &PolicyKind, title: &str) -> Result<CommandOutpu
     Ok(CommandOutput::Nothing)
 }
 
-fn set_policy(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    set(call, &USER, "policy")
-}
-
-fn set_operator_policy(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    set(call, &OPERATOR, "operator policy override")
-}
-
 /// Deletes a resource, and fails if it does not exist.
 fn delete_existing(call: &Invocation, path: &str) -> Result<CommandOutput, CommandFailure> {
     let deleted = call.send_if_found("DELETE", path)?;
@@ -222,14 +214,6 @@ fn clear(call: &Invocation, kind: &PolicyKind) -> Result<CommandOutput, CommandF
     ));
     check_vhost(call, vhost)?;
     delete_existing(call, &api_path(&[kind.path, vhost, name]))
-}
-
-fn clear_policy(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    clear(call, &USER)
-}
-
-fn clear_operator_policy(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    clear(call, &OPERATOR)
 }
 
 const POLICY_COLUMNS: [&str; 6] = [
@@ -258,14 +242,6 @@ fn list(call: &Invocation, kind: &PolicyKind) -> Result<CommandOutput, CommandFa
     check_vhost(call, vhost)?;
     let rows = as_text(call.list(&api_path(&[kind.path, vhost]))?, "definition");
     Ok(CommandOutput::Rows(Rows::of(&POLICY_COLUMNS, &rows)))
-}
-
-fn list_policies(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    list(call, &USER)
-}
-
-fn list_operator_policies(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    list(call, &OPERATOR)
 }
 
 fn list_policies_that_match(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

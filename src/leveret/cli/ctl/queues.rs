@@ -1,5 +1,6 @@
 //! Commands that act on queues and connections, including those of `rabbitmq-queues` and `rabbitmq-streams`.
 
+use leveret_api_types::messages::MessagePage;
 use leveret_api_types::rows::QueueRow;
 use serde_json::{Value, json};
 
@@ -7,7 +8,7 @@ use super::accounts::check_vhost;
 use super::call::{Invocation, api_failure, decode_body, no_vhost};
 use super::client::api_path;
 use super::listing::{connections, running_nodes};
-use super::output::{CommandFailure, CommandOutput, Rows, check_result, exit};
+use super::output::{CommandFailure, CommandOutput, Rows, check_passed, check_result, exit};
 use super::spec::{CTL, CommandSpec, DIAG, QUEUES, STREAMS, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
@@ -174,8 +175,8 @@ fn purge_queue(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     purged.ok_or_else(|| CommandFailure::unavailable("not_found"))?;
     let has_delayed_messages = || {
         let path = api_path(&["leveret", "queues", vhost, queue, "messages"]);
-        let page = call.get(&format!("{path}?state=delayed&count=1&truncate=0"));
-        page.is_ok_and(|page| !page["items"][0].is_null())
+        let page = call.get_as::<MessagePage>(&format!("{path}?state=delayed&count=1&truncate=0"));
+        page.is_ok_and(|page| !page.items.is_empty())
     };
     if has_delayed_messages() {
         call.warn(match delayed {
@@ -293,14 +294,10 @@ fn close_all_user_connections(call: &Invocation) -> Result<CommandOutput, Comman
 }
 
 fn quorum_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let (vhost, queue) = (
-        call.vhost(),
-        call.optional_arg("queue")
-            .unwrap_or_else(|| call.arg("stream")),
-    );
-    let kind = match call.name {
-        "stream_status" => "stream",
-        _ => "quorum queue",
+    let vhost = call.vhost();
+    let (kind, queue) = match call.name {
+        "stream_status" => ("stream", call.arg("stream")),
+        _ => ("quorum queue", call.arg("queue")),
     };
     call.banner(format!(
         "Status of {kind} {queue} on node {} ...",
@@ -357,7 +354,7 @@ fn check_leaders(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
             let text = format!(
                 "Node {node} reported all quorum queue as having responsive leader replicas"
             );
-            return check_result(true, text, json!({"result": "ok"}));
+            return check_passed(text);
         }
         _ => return Err(api_failure(&reply)),
     }

@@ -8,8 +8,8 @@ use serde_json::{Map, Value, json};
 use super::call::Invocation;
 use super::client::api_path;
 use super::inspect::{
-    ListenerInfo, active_alarms, describe_alarm, format_decimal, in_unit, listeners,
-    local_node_name, memory,
+    ListenerInfo, active_alarms, alarms_json, describe_alarm, format_bytes, listeners,
+    listeners_json, local_node_name, memory, memory_categories, size_unit,
 };
 use super::output::{CommandFailure, CommandOutput};
 use super::spec::{BOTH, CommandSpec, spec};
@@ -62,14 +62,15 @@ impl TextReport {
         self.0 += &format!("{name}: {value}\n");
     }
 
-    fn lines<T: AsRef<str>>(&mut self, lines: &[T]) {
-        if lines.is_empty() {
-            self.0 += "(none)\n";
-        }
-        for line in lines {
-            self.0 += line.as_ref();
-            self.0.push('\n');
-        }
+    /// Adds a section that lists these lines.
+    fn list(&mut self, title: &str, lines: impl IntoIterator<Item = String>) {
+        self.section(title);
+        let lines: String = lines.into_iter().map(|line| line + "\n").collect();
+        self.0 += if lines.is_empty() {
+            "(none)\n"
+        } else {
+            lines.as_str()
+        };
     }
 }
 
@@ -105,16 +106,12 @@ fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure
     let vhosts = call
         .list("/api/vhosts?disable_stats=true&columns=name")?
         .len();
-    let (_, memory) = memory(call)?;
+    let memory = memory(call)?;
     let listeners = listeners(call)?;
     let about = call.about()?;
     let alarms: Vec<String> = active_alarms(call, Some(&own))?
         .iter()
         .map(describe_alarm)
-        .collect();
-    let listeners_json: Value = listeners
-        .iter()
-        .map(|listener| listener.json(&own))
         .collect();
     let facts = json!({
         "os": "Linux",
@@ -144,7 +141,7 @@ fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure
         },
         "alarms": alarms,
         "tags": tags(&overview["node_tags"]),
-        "listeners": listeners_json,
+        "listeners": listeners_json(&listeners, &own),
         "memory": memory,
         "data_directory": about.data_dir,
         "raft_data_directory": about.data_dir,
@@ -162,12 +159,7 @@ fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure
 }
 
 fn status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let unit = call.optional_arg("unit").unwrap_or("gb").to_lowercase();
-    if in_unit(0, &unit).is_none() {
-        return Err(CommandFailure::usage(format!(
-            "unit '{unit}' is not supported. Please use one of: bytes, mb, gb"
-        )));
-    }
+    let unit = size_unit(call)?;
     call.banner(format!("Status of node {} ...", call.node()));
     call.check_node()?;
     let (facts, listeners) = facts(call)?;
@@ -175,16 +167,14 @@ fn status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let mut out = TextReport::default();
     runtime(&mut out, &facts, &own);
     plugins_and_files(&mut out, &facts);
-    out.section("Alarms");
-    out.lines(&texts(&facts["alarms"]));
+    out.list("Alarms", texts(&facts["alarms"]));
     resources(&mut out, &facts, &unit);
     out.section("Totals");
     let totals = &facts["totals"];
     out.field("Connection count", &totals["connection_count"]);
     out.field("Queue count", &totals["queue_count"]);
     out.field("Virtual host count", &totals["virtual_host_count"]);
-    out.section("Listeners");
-    out.lines(&listeners.iter().map(ListenerInfo::line).collect::<Vec<_>>());
+    out.list("Listeners", listeners.iter().map(ListenerInfo::line));
     Ok(CommandOutput::TextAndJson(out.0, facts))
 }
 
@@ -234,21 +224,15 @@ fn plugins_and_files(out: &mut TextReport, facts: &Value) {
         ("Config files", "config_files"),
         ("Log file(s)", "log_files"),
     ] {
-        out.section(title);
-        let files: Vec<String> = texts(&facts[key])
-            .iter()
-            .map(|name| format!(" * {name}"))
-            .collect();
-        out.lines(&files);
+        let files = texts(&facts[key]);
+        out.list(title, files.iter().map(|name| format!(" * {name}")));
     }
 }
 
 fn format_size(value: &Value, unit: &str) -> String {
-    let size = in_unit(value.as_u64().unwrap_or_default(), unit);
-    format!("{} {unit}", format_decimal(size.unwrap_or_default(), 4))
+    format_bytes(value.as_u64().unwrap_or_default(), unit)
 }
 
-#[allow(clippy::cast_precision_loss)]
 fn resources(out: &mut TextReport, facts: &Value, unit: &str) {
     out.section("Memory");
     let memory = &facts["memory"];
@@ -265,19 +249,8 @@ fn resources(out: &mut TextReport, facts: &Value, unit: &str) {
     };
     out.field("Memory high watermark setting", setting);
     out.0.push('\n');
-    let none = Map::new();
-    let parts = memory.as_object().unwrap_or(&none).iter();
-    let mut parts: Vec<(&String, u64)> = parts
-        .filter_map(|(name, value)| Some((name, value.as_u64()?)))
-        .collect();
-    parts.sort_by(|(a, x), (b, y)| y.cmp(x).then_with(|| a.cmp(b)));
-    let total: u64 = parts.iter().map(|(_, bytes)| bytes).sum();
-    for (name, bytes) in parts {
-        let share = format_decimal(100.0 * bytes as f64 / total.max(1) as f64, 2);
-        out.field(
-            name,
-            format!("{} ({share} %)", format_size(&json!(bytes), unit)),
-        );
+    for (name, bytes, share) in memory_categories(memory) {
+        out.field(&name, format!("{} ({share} %)", format_bytes(bytes, unit)));
     }
     out.section("File Descriptors");
     let files = &facts["file_descriptors"];
@@ -331,7 +304,6 @@ fn cluster_facts(
         .iter()
         .filter_map(|row| Some((name(row), json!(row.report.process.as_ref()?.processors))));
     let alarms = active_alarms(call, None)?;
-    let alarm = |(node, resource): &(String, String)| json!({"node": node, "resource": resource});
     let flag = |row: &Value| {
         json!({
             "name": row["name"],
@@ -343,17 +315,14 @@ fn cluster_facts(
         })
     };
     let flags = call.list("/api/feature-flags")?;
-    let listening: Value = local_listeners
-        .iter()
-        .map(|listener| listener.json(&own))
-        .collect();
+    let listening = listeners_json(local_listeners, &own);
     Ok(json!({
         "cluster_name": overview["cluster_name"],
         "cluster_tags": tags(&overview["cluster_tags"]),
         "disk_nodes": nodes.iter().map(name).collect::<Vec<_>>(),
         "ram_nodes": [],
         "running_nodes": running,
-        "alarms": alarms.iter().map(alarm).collect::<Value>(),
+        "alarms": alarms_json(&alarms),
         "maintenance_status": maintenance.collect::<Map<_, _>>(),
         "partitions": {},
         "listeners": {own: listening},
@@ -377,11 +346,8 @@ fn cluster_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let cores = facts["cpu_cores"].as_object().unwrap_or(&none).values();
     let cores: u64 = cores.filter_map(Value::as_u64).sum();
     out.field("Total CPU cores available cluster-wide", cores);
-    out.section("Disk Nodes");
-    out.lines(&texts(&facts["disk_nodes"]));
-    out.section("Running Nodes");
-    out.lines(&texts(&facts["running_nodes"]));
-    out.section("Versions");
+    out.list("Disk Nodes", texts(&facts["disk_nodes"]));
+    out.list("Running Nodes", texts(&facts["running_nodes"]));
     let versions = facts["versions"].as_object().unwrap_or(&none).iter();
     let versions = versions.map(|(node, node_versions)| {
         let (version, runtime) = (
@@ -390,22 +356,16 @@ fn cluster_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         );
         format!("{node}: RabbitMQ {version} on Erlang {runtime}")
     });
-    out.lines(&versions.collect::<Vec<_>>());
-    out.section("Maintenance status");
-    let lines = nodes.iter();
-    let lines =
-        lines.map(|row| format!("Node: {}, status: {}", name(row), maintenance_status(row)));
-    out.lines(&lines.collect::<Vec<_>>());
-    out.section("Alarms");
-    out.lines(&alarms.iter().map(describe_alarm).collect::<Vec<_>>());
-    out.section("Network Partitions");
-    out.lines::<&str>(&[]);
-    out.section("Listeners");
+    out.list("Versions", versions);
+    let maintenance =
+        |row: &NodeRow| format!("Node: {}, status: {}", row.name, maintenance_status(row));
+    out.list("Maintenance status", nodes.iter().map(maintenance));
+    out.list("Alarms", alarms.iter().map(describe_alarm));
+    out.list("Network Partitions", Vec::<String>::new());
     let lines = local_listeners.iter();
     let lines =
         lines.map(|listener| format!("Node: {own}, {}", listener.line().replacen('I', "i", 1)));
-    out.lines(&lines.collect::<Vec<_>>());
-    out.section("Feature flags");
+    out.list("Listeners", lines);
     let flags = facts["feature_flags"].as_array().into_iter().flatten();
     let flags = flags.map(|row| {
         format!(
@@ -414,7 +374,7 @@ fn cluster_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
             text(&row["state"])
         )
     });
-    out.lines(&flags.collect::<Vec<_>>());
+    out.list("Feature flags", flags);
     Ok(CommandOutput::TextAndJson(out.0, facts))
 }
 

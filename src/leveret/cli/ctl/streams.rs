@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use leveret::config::value;
+use leveret_api_types::rows::BindingRow;
 use serde_json::{Map, Value, json};
 
 use super::call::Invocation;
@@ -198,13 +199,14 @@ fn delete_super_stream(call: &Invocation) -> Result<CommandOutput, CommandFailur
     )))
 }
 
+/// Lists rows. All known columns are shown by default.
 fn table(
     call: &Invocation,
     title: &str,
-    (known, shown): (&[&'static str], &[&'static str]),
+    known: &[&'static str],
     rows: &[Value],
 ) -> Result<CommandOutput, CommandFailure> {
-    let wanted = columns(call, known, shown)?;
+    let wanted = columns(call, known, known)?;
     call.banner(format!("Listing {title} ..."));
     Ok(CommandOutput::Rows(Rows::of(&wanted, rows)))
 }
@@ -218,19 +220,11 @@ fn list_connections(call: &Invocation) -> Result<CommandOutput, CommandFailure> 
             row["timeout"].clone(),
         );
     }
-    table(
-        call,
-        "stream connections",
-        (
-            &[
-                CONNECTION_COLUMNS,
-                &["conn_name", "connection_state", "heartbeat"],
-            ]
-            .concat(),
-            &["conn_name"],
-        ),
-        &rows,
-    )
+    let own = ["conn_name", "connection_state", "heartbeat"];
+    let known = [CONNECTION_COLUMNS, own.as_slice()].concat();
+    let wanted = columns(call, &known, &["conn_name"])?;
+    call.banner("Listing stream connections ...");
+    Ok(CommandOutput::Rows(Rows::of(&wanted, &rows)))
 }
 
 /// Returns the `publishers` or the `consumers` of the vhost, with the names that the command line uses.
@@ -255,21 +249,13 @@ fn members(call: &Invocation, kind: &str) -> Result<Vec<Value>, CommandFailure> 
 }
 
 fn list_publishers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    table(
-        call,
-        "stream publishers",
-        (&PUBLISHER_COLUMNS, &PUBLISHER_COLUMNS),
-        &members(call, "publishers")?,
-    )
+    let rows = members(call, "publishers")?;
+    table(call, "stream publishers", &PUBLISHER_COLUMNS, &rows)
 }
 
 fn list_consumers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    table(
-        call,
-        "stream consumers",
-        (&CONSUMER_COLUMNS, &CONSUMER_COLUMNS),
-        &members(call, "consumers")?,
-    )
+    let rows = members(call, "consumers")?;
+    table(call, "stream consumers", &CONSUMER_COLUMNS, &rows)
 }
 
 /// Returns the consumers of each group, by stream and name.
@@ -290,16 +276,16 @@ fn list_groups(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     const COLUMNS: [&str; 4] = ["stream", "reference", "partition_index", "consumers"];
     let mut rows = Vec::new();
     for ([stream, reference], consumers) in groups(call)? {
-        let bindings = call.list(&api_path(&["queues", call.vhost(), &stream, "bindings"]))?;
-        let binding = bindings
-            .iter()
-            .find(|binding| binding["source"] == consumers[0]["properties"]["super-stream"]);
+        let path = api_path(&["queues", call.vhost(), &stream, "bindings"]);
+        let bindings: Vec<BindingRow> = call.get_as(&path)?;
+        let super_stream = &consumers[0]["properties"]["super-stream"];
+        let binding = bindings.iter().find(|row| *super_stream == row.source);
         let index = binding
-            .and_then(|binding| binding["arguments"]["x-stream-partition-order"].as_i64())
+            .and_then(|binding| binding.arguments["x-stream-partition-order"].as_i64())
             .unwrap_or(-1);
         rows.push(json!({"stream": stream, "reference": reference, "partition_index": index, "consumers": consumers.len()}));
     }
-    table(call, "stream consumer groups", (&COLUMNS, &COLUMNS), &rows)
+    table(call, "stream consumer groups", &COLUMNS, &rows)
 }
 
 fn list_group_consumers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -311,7 +297,7 @@ fn list_group_consumers(call: &Invocation) -> Result<CommandOutput, CommandFailu
     let rows = groups(call)?
         .remove(&key)
         .ok_or_else(|| CommandFailure::error(exit::SOFTWARE, "The group does not exist"))?;
-    table(call, "group consumers", (&COLUMNS, &COLUMNS), &rows)
+    table(call, "group consumers", &COLUMNS, &rows)
 }
 
 fn list_tracking(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

@@ -74,7 +74,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "",
         "",
         "Turns the vhost's tracing on",
-        trace_on,
+        |call| trace(call, true),
     ),
     spec(
         CTL,
@@ -82,7 +82,7 @@ pub static COMMANDS: &[CommandSpec] = &[
         "",
         "",
         "Turns the vhost's tracing off",
-        trace_off,
+        |call| trace(call, false),
     ),
     spec(
         BOTH,
@@ -214,14 +214,6 @@ fn trace(call: &Invocation, on: bool) -> Result<CommandOutput, CommandFailure> {
     Ok(CommandOutput::Text(format!(
         "Trace {done} for vhost {vhost}"
     )))
-}
-
-fn trace_on(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    trace(call, true)
-}
-
-fn trace_off(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    trace(call, false)
 }
 
 fn list_vhosts(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
