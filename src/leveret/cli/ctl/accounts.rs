@@ -19,147 +19,115 @@ pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL,
         "add_user",
-        "username password?",
-        "pre-hashed-password",
         "Creates a user, without permissions in any vhost",
         add_user,
-    ),
-    spec(
-        CTL,
-        "delete_user",
-        "username",
-        "",
-        "Removes a user",
-        delete_user,
-    ),
+    )
+    .args("username password?")
+    .options("pre-hashed-password"),
+    spec(CTL, "delete_user", "Removes a user", delete_user).args("username"),
     spec(
         CTL,
         "change_password",
-        "username password?",
-        "",
         "Changes a user's password",
         change_password,
-    ),
+    )
+    .args("username password?"),
     spec(
         CTL,
         "clear_password",
-        "username",
-        "",
         "Removes a user's password, which disables password logins for that user",
         clear_password,
-    ),
+    )
+    .args("username"),
     spec(
         CTL,
         "authenticate_user",
-        "username password?",
-        "",
         "Checks a user's password",
         authenticate_user,
-    ),
+    )
+    .args("username password?"),
     spec(
         CTL,
         "clear_auth_backend_cache",
-        "",
-        "",
         "Clears the cache of authentication results on all nodes",
         clear_auth_cache,
     ),
     spec(
         CTL,
         "hash_password",
-        "password?",
-        "",
         "Hashes a password for add_user --pre-hashed-password",
         hash_password,
-    ),
+    )
+    .args("password?"),
     spec(
         CTL,
         "set_user_tags",
-        "username tag*",
-        "",
         "Replaces a user's tags",
         set_user_tags,
-    ),
-    spec(
-        BOTH,
-        "list_users",
-        "",
-        "",
-        "Lists users and their tags",
-        list_users,
-    ),
+    )
+    .args("username tag*"),
+    spec(BOTH, "list_users", "Lists users and their tags", list_users),
     spec(
         CTL,
         "set_permissions",
-        "username configure write read",
-        "",
         "Sets a user's permissions in a vhost",
         set_permissions,
-    ),
+    )
+    .args("username configure write read"),
     spec(
         CTL,
         "set_permissions_globally",
-        "username configure write read",
-        "",
         "Sets a user's permissions in every vhost",
         set_permissions_globally,
-    ),
+    )
+    .args("username configure write read"),
     spec(
         CTL,
         "clear_permissions",
-        "username",
-        "",
         "Revokes a user's permissions in a vhost",
         clear_permissions,
-    ),
+    )
+    .args("username"),
     spec(
         BOTH,
         "list_permissions",
-        "",
-        "",
         "Lists permissions in a vhost",
         |call| list_of_vhost(call, "permissions", "configure"),
     ),
     spec(
         BOTH,
         "list_user_permissions",
-        "username",
-        "",
         "Lists a user's permissions in all vhosts",
         |call| list_of_user(call, "permissions", "configure"),
-    ),
+    )
+    .args("username"),
     spec(
         CTL,
         "set_topic_permissions",
-        "username exchange write read",
-        "",
         "Sets a user's permissions on a topic exchange",
         set_topic_permissions,
-    ),
+    )
+    .args("username exchange write read"),
     spec(
         CTL,
         "clear_topic_permissions",
-        "username exchange?",
-        "",
         "Revokes a user's permissions on topic exchanges",
         clear_topic_permissions,
-    ),
+    )
+    .args("username exchange?"),
     spec(
         BOTH,
         "list_topic_permissions",
-        "",
-        "",
         "Lists topic permissions in a vhost",
         |call| list_of_vhost(call, "topic-permissions", "exchange"),
     ),
     spec(
         BOTH,
         "list_user_topic_permissions",
-        "username",
-        "",
         "Lists a user's topic permissions in all vhosts",
         |call| list_of_user(call, "topic-permissions", "exchange"),
-    ),
+    )
+    .args("username"),
 ];
 
 const USER_ADDED: &str = "Done. Don't forget to grant the user permissions to some virtual hosts! \

@@ -13,19 +13,19 @@ pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL,
         "export_definitions",
-        "path?",
-        "format=",
         "Exports definitions to a file, or with - to standard output",
         export_definitions,
-    ),
+    )
+    .args("path?")
+    .options("format="),
     spec(
         CTL,
         "import_definitions",
-        "path?",
-        "format= skip-if-unchanged",
         "Imports definitions from a file or from standard input",
         import_definitions,
-    ),
+    )
+    .args("path?")
+    .options("format= skip-if-unchanged"),
 ];
 
 /// Maximum bytes read from standard input. The API's own limit is lower by default.

@@ -12,48 +12,44 @@ pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL,
         "encode",
-        "value passphrase",
-        "cipher= hash= iterations=",
         "Encrypts an Erlang term for RabbitMQ's advanced.config",
         encode,
-    ),
+    )
+    .args("value passphrase")
+    .options("cipher= hash= iterations="),
     spec(
         CTL,
         "decode",
-        "value passphrase",
-        "cipher= hash= iterations=",
         "Decrypts a value that encode has encrypted",
         decode,
-    ),
+    )
+    .args("value passphrase")
+    .options("cipher= hash= iterations="),
     spec(
         CTL,
         "encrypt_conf_value",
-        "value passphrase",
-        "cipher= hash= iterations=",
         "Encrypts a value of rabbitmq.conf",
         encrypt,
-    ),
+    )
+    .args("value passphrase")
+    .options("cipher= hash= iterations="),
     spec(
         CTL,
         "decrypt_conf_value",
-        "value passphrase",
-        "cipher= hash= iterations=",
         "Decrypts a value of rabbitmq.conf",
         decrypt,
-    ),
+    )
+    .args("value passphrase")
+    .options("cipher= hash= iterations="),
     spec(
         BOTH,
         "list_ciphers",
-        "",
-        "",
         "Lists ciphers of encrypted configuration values",
         list_ciphers,
     ),
     spec(
         BOTH,
         "list_hashes",
-        "",
-        "",
         "Lists hashes of encrypted configuration values",
         list_hashes,
     ),

@@ -14,19 +14,17 @@ pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL,
         "eval",
-        "expression",
-        "",
         "Evaluates a few Erlang expressions that scripts commonly use; refuses all others",
         |call| evaluate(call, call.arg("expression")),
-    ),
+    )
+    .args("expression"),
     spec(
         CTL,
         "eval_file",
-        "path",
-        "",
         "Evaluates the expression in a file, like eval",
         eval_file,
-    ),
+    )
+    .args("path"),
 ];
 
 fn eval_file(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

@@ -9,19 +9,17 @@ pub static COMMANDS: &[CommandSpec] = &[
     spec(
         BOTH,
         "federation_status",
-        "",
-        "only-down",
         "Lists the federation links of the cluster and their status",
         federation_status,
-    ),
+    )
+    .options("only-down"),
     spec(
         CTL,
         "restart_federation_link",
-        "link_id",
-        "",
         "Restarts a federation link",
         restart_link,
-    ),
+    )
+    .args("link_id"),
 ];
 
 const COLUMNS: [&str; 16] = [

@@ -15,84 +15,69 @@ pub static COMMANDS: &[CommandSpec] = &[
     spec(
         EVERY,
         "version",
-        "",
-        "",
         "Shows the RabbitMQ version that these tools are compatible with",
         version,
     ),
     spec(
         EVERY,
         "autocomplete",
-        "prefix?",
-        "",
         "Lists the commands whose names start with a prefix",
         autocomplete,
-    ),
+    )
+    .args("prefix?"),
     spec(
         DIAG,
         "server_version",
-        "",
-        "",
         "Shows the node's version",
         server_version,
     ),
     spec(
         DIAG,
         "erlang_version",
-        "",
-        "details offline",
         "Shows the placeholder that is reported as the Erlang version",
         erlang_version,
-    ),
+    )
+    .options("details offline"),
     spec(
         DIAG,
         "listeners",
-        "",
-        "",
         "Lists the node's listeners",
         list_listeners,
     ),
-    spec(DIAG, "alarms", "", "", "Lists resource alarms", alarms),
+    spec(DIAG, "alarms", "Lists resource alarms", alarms),
     spec(
         DIAG,
         "memory_breakdown",
-        "",
-        "unit=",
         "Shows a breakdown of memory use",
         memory_breakdown,
-    ),
+    )
+    .options("unit="),
     spec(
         BOTH,
         "environment",
-        "",
-        "",
         "Shows the configuration the node runs with, without secrets",
         environment,
     ),
     spec(
         DIAG,
         "os_env",
-        "",
-        "",
         "Shows the environment variables that configure the node",
         os_env,
     ),
     spec(
         DIAG,
         "discover_peers",
-        "",
-        "",
         "Lists the nodes found by peer discovery",
         discover_peers,
     ),
     spec(
         DIAG,
         "resolve_hostname",
-        "hostname",
-        "address-family= offline",
         "Resolves a name as the node would",
         resolve_hostname,
-    ),
+    )
+    .args("hostname")
+    .options("address-family= offline"),
 ];
 
 /// One of the node's listeners.

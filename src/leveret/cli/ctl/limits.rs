@@ -9,54 +9,41 @@ use super::output::{CommandFailure, CommandOutput, Rows, exit};
 use super::spec::{BOTH, CTL, CommandSpec, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
-    spec(
-        CTL,
-        "set_vhost_limits",
-        "definition",
-        "",
-        "Sets limits of a vhost",
-        |call| set(call, &VHOST, call.vhost()),
-    ),
+    spec(CTL, "set_vhost_limits", "Sets limits of a vhost", |call| {
+        set(call, &VHOST, call.vhost())
+    })
+    .args("definition"),
     spec(
         CTL,
         "clear_vhost_limits",
-        "",
-        "",
         "Clears the limits of a vhost",
         clear_vhost_limits,
     ),
     spec(
         BOTH,
         "list_vhost_limits",
-        "",
-        "global",
         "Lists limits of a vhost, or of all with --global",
         |call| list(call, &VHOST, call.vhost()),
-    ),
-    spec(
-        CTL,
-        "set_user_limits",
-        "username definition",
-        "",
-        "Sets limits of a user",
-        |call| set(call, &USER, call.arg("username")),
-    ),
+    )
+    .options("global"),
+    spec(CTL, "set_user_limits", "Sets limits of a user", |call| {
+        set(call, &USER, call.arg("username"))
+    })
+    .args("username definition"),
     spec(
         CTL,
         "clear_user_limits",
-        "username limit_type",
-        "",
         "Clears one or all limits of a user",
         clear_user_limits,
-    ),
+    )
+    .args("username limit_type"),
     spec(
         BOTH,
         "list_user_limits",
-        "",
-        "user= global",
         "Lists limits of a user, or of all with --global",
         |call| list(call, &USER, call.optional_arg("user").unwrap_or("guest")),
-    ),
+    )
+    .options("user= global"),
 ];
 
 /// A kind of object that has limits.

@@ -10,87 +10,50 @@ use super::output::{CommandFailure, CommandOutput, Rows};
 use super::spec::{BOTH, CommandSpec, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
-    spec(
-        BOTH,
-        "list_queues",
-        "column*",
-        "online offline local",
-        "Lists queues of a vhost",
-        list,
-    ),
+    spec(BOTH, "list_queues", "Lists queues of a vhost", list)
+        .args("column*")
+        .options("online offline local"),
     spec(
         BOTH,
         "list_unresponsive_queues",
-        "column*",
-        "all local queue-timeout=",
         "Lists queues that do not respond",
         list,
-    ),
-    spec(
-        BOTH,
-        "list_exchanges",
-        "column*",
-        "",
-        "Lists exchanges of a vhost",
-        list,
-    ),
-    spec(
-        BOTH,
-        "list_bindings",
-        "column*",
-        "",
-        "Lists bindings of a vhost",
-        list,
-    ),
-    spec(
-        BOTH,
-        "list_connections",
-        "column*",
-        "",
-        "Lists client connections",
-        list,
-    ),
+    )
+    .args("column*")
+    .options("all local queue-timeout="),
+    spec(BOTH, "list_exchanges", "Lists exchanges of a vhost", list).args("column*"),
+    spec(BOTH, "list_bindings", "Lists bindings of a vhost", list).args("column*"),
+    spec(BOTH, "list_connections", "Lists client connections", list).args("column*"),
     spec(
         BOTH,
         "list_mqtt_connections",
-        "column*",
-        "",
         "Lists MQTT connections",
         list,
-    ),
+    )
+    .args("column*"),
     spec(
         BOTH,
         "list_web_mqtt_connections",
-        "column*",
-        "",
         "Lists Web MQTT connections",
         list,
-    ),
+    )
+    .args("column*"),
     spec(
         BOTH,
         "list_stomp_connections",
-        "column*",
-        "",
         "Lists STOMP and Web STOMP connections",
         list,
-    ),
-    spec(BOTH, "list_channels", "column*", "", "Lists channels", list),
-    spec(
-        BOTH,
-        "list_consumers",
-        "column*",
-        "",
-        "Lists consumers of a vhost",
-        list,
-    ),
+    )
+    .args("column*"),
+    spec(BOTH, "list_channels", "Lists channels", list).args("column*"),
+    spec(BOTH, "list_consumers", "Lists consumers of a vhost", list).args("column*"),
     spec(
         BOTH,
         "list_node_auth_attempt_stats",
-        "",
-        "by-source",
         "Counts logins",
         list_auth_attempts,
-    ),
+    )
+    .options("by-source"),
 ];
 
 /// Returns the requested columns, or the command's default columns.

@@ -83,126 +83,91 @@ pub static COMMANDS: &[CommandSpec] = &[
     spec(
         BOTH,
         "activate_free_disk_space_monitoring",
-        "",
-        "unit=",
         "Has no effect: free disk space is always monitored",
         no_op,
-    ),
+    )
+    .options("unit="),
     spec(
         CTL,
         "reconcile_vhosts",
-        "",
-        "",
         "Has no effect: every vhost always runs on every node",
         no_op,
     ),
-    spec(
-        QUEUES,
-        "force_checkpoint",
-        "",
-        "vhost-pattern= queue-pattern= errors-only",
-        COMPACTED,
-        no_op,
-    ),
-    spec(
-        QUEUES | DIAG,
-        "reclaim_quorum_memory",
-        "queue",
-        "",
-        COMPACTED,
-        no_op,
-    ),
+    spec(QUEUES, "force_checkpoint", COMPACTED, no_op)
+        .options("vhost-pattern= queue-pattern= errors-only"),
+    spec(QUEUES | DIAG, "reclaim_quorum_memory", COMPACTED, no_op).args("queue"),
     refused(
         BOTH,
         "deactivate_free_disk_space_monitoring",
-        "unit=",
         "Not supported: use set_disk_free_limit",
-    ),
-    refused(CTL, "exec", "offline", NO_ERLANG),
+    )
+    .options("unit="),
+    refused(CTL, "exec", NO_ERLANG).options("offline"),
     refused(
         CTL,
         "force_standalone_khepri_boot",
-        "",
         "Not supported: use `leveret cluster recover`",
     ),
     refused(
         CTL,
         "remove_classic_queue_mirroring_from_policies",
-        "",
         NO_MIRRORS,
     ),
-    refused(CTL, "rename_cluster_node", "", NO_NAMES),
-    refused(CTL, "update_cluster_nodes", "", NO_NAMES),
-    refused(BOTH, "schema_info", "", NO_ERLANG),
-    refused(DIAG, "command_line_arguments", "", NO_ERLANG),
+    refused(CTL, "rename_cluster_node", NO_NAMES),
+    refused(CTL, "update_cluster_nodes", NO_NAMES),
+    refused(BOTH, "schema_info", NO_ERLANG),
+    refused(DIAG, "command_line_arguments", NO_ERLANG),
     refused(
         DIAG,
         "consume_event_stream",
-        "duration= pattern=",
         "Not supported: use log_tail_stream, which includes the audit log",
-    ),
-    refused(DIAG, "disable_auth_attempt_source_tracking", "", NO_SOURCES),
-    refused(DIAG, "enable_auth_attempt_source_tracking", "", NO_SOURCES),
-    refused(DIAG, "reset_node_auth_attempt_metrics", "", NO_SOURCES),
-    refused(DIAG, "erlang_cookie_hash", "", NO_ERLANG),
-    refused(DIAG, "erlang_cookie_sources", "", NO_ERLANG),
+    )
+    .options("duration= pattern="),
+    refused(DIAG, "disable_auth_attempt_source_tracking", NO_SOURCES),
+    refused(DIAG, "enable_auth_attempt_source_tracking", NO_SOURCES),
+    refused(DIAG, "reset_node_auth_attempt_metrics", NO_SOURCES),
+    refused(DIAG, "erlang_cookie_hash", NO_ERLANG),
+    refused(DIAG, "erlang_cookie_sources", NO_ERLANG),
     refused(
         DIAG,
         "list_network_interfaces",
-        "offline",
         "Not supported: use the operating system's tools",
-    ),
-    refused(DIAG, "maybe_stuck", "", NO_ERLANG),
-    refused(DIAG, "observer", "interval=", NO_ERLANG),
-    refused(DIAG, "remote_shell", "", NO_ERLANG),
+    )
+    .options("offline"),
+    refused(DIAG, "maybe_stuck", NO_ERLANG),
+    refused(DIAG, "observer", NO_ERLANG).options("interval="),
+    refused(DIAG, "remote_shell", NO_ERLANG),
     refused(
         DIAG,
         "resolver_info",
-        "offline",
         "Not supported: Leveret uses the operating system's resolver",
-    ),
-    refused(DIAG, "runtime_thread_stats", "sample-interval=", NO_ERLANG),
+    )
+    .options("offline"),
+    refused(DIAG, "runtime_thread_stats", NO_ERLANG).options("sample-interval="),
     refused(
         DIAG | QUEUES,
         "list_policies_with_classic_queue_mirroring",
-        "",
         NO_MIRRORS,
     ),
     refused(
         DIAG | QUEUES,
         "list_operator_policies_with_classic_queue_mirroring",
-        "",
         NO_MIRRORS,
     ),
-    refused(DIAG | STREAMS, "coordinator_status", "", NO_PLACEMENT),
-    refused(
-        STREAMS,
-        "grow",
-        "vhost-pattern= queue-pattern= errors-only",
-        NO_PLACEMENT,
-    ),
-    refused(STREAMS, "shrink", "errors-only", NO_PLACEMENT),
+    refused(DIAG | STREAMS, "coordinator_status", NO_PLACEMENT),
+    refused(STREAMS, "grow", NO_PLACEMENT).options("vhost-pattern= queue-pattern= errors-only"),
+    refused(STREAMS, "shrink", NO_PLACEMENT).options("errors-only"),
     refused(
         STREAMS,
         "activate_stream_consumer",
-        "stream= reference=",
         "Not supported: a group always activates its next consumer by itself",
-    ),
-    refused(
-        STREAMS,
-        "restart_stream",
-        "preferred-leader-node=",
-        NO_PLACEMENT,
-    ),
+    )
+    .options("stream= reference="),
+    refused(STREAMS, "restart_stream", NO_PLACEMENT).options("preferred-leader-node="),
 ];
 
-const fn refused(
-    tools: u8,
-    name: &'static str,
-    options: &'static str,
-    about: &'static str,
-) -> CommandSpec {
-    spec(tools, name, "argument*", options, about, refuse)
+const fn refused(tools: u8, name: &'static str, about: &'static str) -> CommandSpec {
+    spec(tools, name, about, refuse).args("argument*")
 }
 
 fn refuse(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

@@ -15,40 +15,28 @@ pub static COMMANDS: &[CommandSpec] = &[
     spec(
         DIAG,
         "log_location",
-        "",
-        "all",
         "Shows where the node logs",
         log_location,
-    ),
+    )
+    .options("all"),
     spec(
         DIAG,
         "log_tail",
-        "",
-        "number=",
         "Shows the last lines of the node's log",
         log_tail,
-    ),
+    )
+    .options("number="),
     spec(
         DIAG,
         "log_tail_stream",
-        "",
-        "duration=",
         "Streams the node's log for the given number of seconds",
         log_tail_stream,
-    ),
-    spec(
-        CTL,
-        "rotate_logs",
-        "",
-        "",
-        "Rotates the log file",
-        rotate_logs,
-    ),
+    )
+    .options("duration="),
+    spec(CTL, "rotate_logs", "Rotates the log file", rotate_logs),
     spec(
         DIAG,
         "message_size_stats",
-        "",
-        "",
         "Shows the distribution of published message sizes",
         message_size_stats,
     ),

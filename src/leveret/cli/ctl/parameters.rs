@@ -13,142 +13,118 @@ const POLICY: &str = "name pattern definition";
 const POLICY_OPTIONS: &str = "priority= apply-to=";
 
 pub static COMMANDS: &[CommandSpec] = &[
-    spec(
-        CTL,
-        "set_policy",
-        POLICY,
-        POLICY_OPTIONS,
-        "Sets or updates a policy",
-        |call| set(call, &USER, "policy"),
-    ),
-    spec(
-        CTL,
-        "clear_policy",
-        "name",
-        "",
-        "Removes a policy",
-        |call| clear(call, &USER),
-    ),
-    spec(
-        BOTH,
-        "list_policies",
-        "",
-        "",
-        "Lists policies of a vhost",
-        |call| list(call, &USER),
-    ),
+    spec(CTL, "set_policy", "Sets or updates a policy", |call| {
+        set(call, &USER, "policy")
+    })
+    .args(POLICY)
+    .options(POLICY_OPTIONS),
+    spec(CTL, "clear_policy", "Removes a policy", |call| {
+        clear(call, &USER)
+    })
+    .args("name"),
+    spec(BOTH, "list_policies", "Lists policies of a vhost", |call| {
+        list(call, &USER)
+    }),
     spec(
         CTL,
         "set_operator_policy",
-        POLICY,
-        POLICY_OPTIONS,
         "Sets an operator policy, which limits users' policies",
         |call| set(call, &OPERATOR, "operator policy override"),
-    ),
+    )
+    .args(POLICY)
+    .options(POLICY_OPTIONS),
     spec(
         CTL,
         "clear_operator_policy",
-        "name",
-        "",
         "Removes an operator policy",
         |call| clear(call, &OPERATOR),
-    ),
+    )
+    .args("name"),
     spec(
         BOTH,
         "list_operator_policies",
-        "",
-        "",
         "Lists operator policies of a vhost",
         |call| list(call, &OPERATOR),
     ),
     spec(
         BOTH,
         "list_policies_that_match",
-        "name",
-        "object-type=",
         "Lists the policies that match a queue or exchange",
         list_policies_that_match,
-    ),
+    )
+    .args("name")
+    .options("object-type="),
     spec(
         CTL,
         "set_parameter",
-        "component name value",
-        "",
         "Sets a parameter of a vhost",
         set_parameter,
-    ),
+    )
+    .args("component name value"),
     spec(
         CTL,
         "clear_parameter",
-        "component name",
-        "",
         "Removes a parameter",
         clear_parameter,
-    ),
+    )
+    .args("component name"),
     spec(
         BOTH,
         "list_parameters",
-        "",
-        "",
         "Lists parameters of a vhost",
         list_parameters,
     ),
     spec(
         CTL,
         "set_global_parameter",
-        "name value",
-        "",
         "Sets a parameter of the cluster",
         set_global_parameter,
-    ),
+    )
+    .args("name value"),
     spec(
         CTL,
         "clear_global_parameter",
-        "name",
-        "",
         "Removes a parameter of the cluster",
         clear_global_parameter,
-    ),
+    )
+    .args("name"),
     spec(
         BOTH,
         "list_global_parameters",
-        "",
-        "",
         "Lists parameters of the cluster",
         list_global_parameters,
     ),
     spec(
         CTL,
         "set_cluster_name",
-        "name",
-        "",
         "Sets the cluster name",
         set_cluster_name,
-    ),
+    )
+    .args("name"),
     spec(
         BOTH,
         "list_feature_flags",
-        "column*",
-        "detailed",
         "Lists feature flags",
         list_feature_flags,
-    ),
+    )
+    .args("column*")
+    .options("detailed"),
     spec(
         CTL,
         "enable_feature_flag",
-        "feature_flag",
-        "opt-in experimental",
         "Raises the cluster's feature level after an upgrade, without the usual wait",
         enable_feature_flag,
-    ),
+    )
+    .args("feature_flag")
+    .options("opt-in experimental"),
     spec(
         BOTH,
         "list_deprecated_features",
-        "column*",
-        "used",
         "Lists deprecated features",
         list_deprecated_features,
-    ),
+    )
+    .args("column*")
+    .options("used"),
 ];
 
 /// The API path and display names of one kind of policy.

@@ -19,54 +19,48 @@ use super::output::{CommandFailure, CommandOutput, exit};
 use super::spec::{CommandSpec, PLUGINS, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
-    spec(
-        PLUGINS,
-        "list",
-        "pattern?",
-        "minimal verbose enabled implicitly-enabled",
-        "Lists plugins",
-        list,
-    ),
+    spec(PLUGINS, "list", "Lists plugins", list)
+        .args("pattern?")
+        .options("minimal verbose enabled implicitly-enabled"),
     spec(
         PLUGINS,
         "enable",
-        "plugin*",
-        "all online offline",
         "Enables built-in plugins; the HTTP API and metrics listeners start when the node restarts",
         change,
-    ),
+    )
+    .args("plugin*")
+    .options("all online offline"),
     spec(
         PLUGINS,
         "disable",
-        "plugin*",
-        "all online offline",
         "Disables listeners; the HTTP API and metrics listeners stop when the node restarts",
         change,
-    ),
+    )
+    .args("plugin*")
+    .options("all online offline"),
     spec(
         PLUGINS,
         "set",
-        "plugin*",
-        "online offline",
         "Enables the given built-in plugins, and disables the listeners of the others",
         change,
-    ),
+    )
+    .args("plugin*")
+    .options("online offline"),
     spec(
         PLUGINS,
         "is_enabled",
-        "plugin+",
-        "online offline",
         "Checks that plugins are enabled",
         is_enabled,
-    ),
+    )
+    .args("plugin+")
+    .options("online offline"),
     spec(
         PLUGINS,
         "directories",
-        "",
-        "online offline",
         "Shows where RabbitMQ would keep plugins",
         directories,
-    ),
+    )
+    .options("online offline"),
 ];
 
 /// Returns the built-in plugins that the node is running, or `None` if it is not serving.

@@ -15,155 +15,103 @@ pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL,
         "purge_queue",
-        "queue",
-        "delayed",
         "Removes all ready messages from a queue, and with --delayed also its delayed messages",
         purge_queue,
-    ),
-    spec(
-        CTL,
-        "pause_queue",
-        "queue",
-        "",
-        "Stops a queue's deliveries",
-        |call| change_deliveries(call, "pause", "Pausing"),
-    ),
+    )
+    .args("queue")
+    .options("delayed"),
+    spec(CTL, "pause_queue", "Stops a queue's deliveries", |call| {
+        change_deliveries(call, "pause", "Pausing")
+    })
+    .args("queue"),
     spec(
         CTL,
         "resume_queue",
-        "queue",
-        "",
         "Restarts the deliveries of a paused queue",
         |call| change_deliveries(call, "resume", "Resuming"),
-    ),
-    spec(
-        CTL,
-        "delete_queue",
-        "queue",
-        "if-empty if-unused force",
-        "Deletes a queue",
-        delete_queue,
-    ),
+    )
+    .args("queue"),
+    spec(CTL, "delete_queue", "Deletes a queue", delete_queue)
+        .args("queue")
+        .options("if-empty if-unused force"),
     spec(
         CTL,
         "close_connection",
-        "connection_pid reason",
-        "",
         "Closes a connection, named by its pid or name",
         close_connection,
-    ),
+    )
+    .args("connection_pid reason"),
     spec(
         CTL,
         "close_all_connections",
-        "reason",
-        "global per-connection-delay= limit=",
         "Closes all connections of a vhost, or with --global of the node",
         close_all_connections,
-    ),
+    )
+    .args("reason")
+    .options("global per-connection-delay= limit="),
     spec(
         CTL,
         "close_all_user_connections",
-        "username reason",
-        "",
         "Closes all connections of a user",
         close_all_user_connections,
-    ),
+    )
+    .args("username reason"),
     spec(
         QUEUES | DIAG,
         "quorum_status",
-        "queue",
-        "",
         "Shows the replicas of a queue",
         quorum_status,
-    ),
+    )
+    .args("queue"),
     spec(
         DIAG | QUEUES,
         "check_for_quorum_queues_without_an_elected_leader",
-        "pattern?",
-        "across-all-vhosts",
         "Checks that the matching queues of a vhost have a leader",
         check_leaders,
-    ),
+    )
+    .args("pattern?")
+    .options("across-all-vhosts"),
     spec(
         QUEUES,
         "rebalance",
-        "type",
-        "vhost-pattern= queue-pattern=",
         "Has no effect: leaders are balanced automatically",
         rebalance,
-    ),
-    spec(
-        QUEUES,
-        "grow",
-        "member selector",
-        "vhost-pattern= queue-pattern= errors-only membership=",
-        "Not supported: replicas are placed by broker set",
-        unsupported_placement,
-    ),
-    spec(
-        QUEUES,
-        "transfer_leadership",
-        "queue member",
-        "",
-        "Not supported: replicas are placed by broker set",
-        unsupported_placement,
-    ),
+    )
+    .args("type")
+    .options("vhost-pattern= queue-pattern="),
+    placement(QUEUES, "grow")
+        .args("member selector")
+        .options("vhost-pattern= queue-pattern= errors-only membership="),
+    placement(QUEUES, "transfer_leadership").args("queue member"),
     spec(
         QUEUES,
         "shrink",
-        "member",
-        "errors-only",
         "Not supported: see `leveret cluster forget`",
         unsupported_placement,
-    ),
-    spec(
-        QUEUES,
-        "add_member",
-        "queue member",
-        "membership=",
-        "Not supported: replicas are placed by broker set",
-        unsupported_placement,
-    ),
-    spec(
-        QUEUES,
-        "delete_member",
-        "queue member",
-        "",
-        "Not supported: replicas are placed by broker set",
-        unsupported_placement,
-    ),
+    )
+    .args("member")
+    .options("errors-only"),
+    placement(QUEUES, "add_member")
+        .args("queue member")
+        .options("membership="),
+    placement(QUEUES, "delete_member").args("queue member"),
     spec(
         QUEUES,
         "peek",
-        "queue position",
-        "",
         "Shows a message of a queue without consuming it",
         peek,
-    ),
+    )
+    .args("queue position"),
     spec(
         STREAMS | DIAG | QUEUES,
         "stream_status",
-        "stream",
-        "tracking",
         "Shows the replicas of a stream",
         quorum_status,
-    ),
-    spec(
-        STREAMS,
-        "add_replica",
-        "stream member",
-        "",
-        "Not supported: replicas are placed by broker set",
-        unsupported_placement,
-    ),
-    spec(
-        STREAMS,
-        "delete_replica",
-        "stream member",
-        "",
-        "Not supported: replicas are placed by broker set",
-        unsupported_placement,
-    ),
+    )
+    .args("stream")
+    .options("tracking"),
+    placement(STREAMS, "add_replica").args("stream member"),
+    placement(STREAMS, "delete_replica").args("stream member"),
 ];
 
 fn purge_queue(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -386,6 +334,12 @@ fn rebalance(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let rows: [Value; 0] = [];
     let columns = ["Node name", "Number of quorum queue leaders"];
     Ok(CommandOutput::Rows(Rows::of(&columns, &rows)))
+}
+
+/// Builds the row of a command that would place the replicas of one queue.
+const fn placement(tools: u8, name: &'static str) -> CommandSpec {
+    let about = "Not supported: replicas are placed by broker set";
+    spec(tools, name, about, unsupported_placement)
 }
 
 fn unsupported_placement(_: &Invocation) -> Result<CommandOutput, CommandFailure> {

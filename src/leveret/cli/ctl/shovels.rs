@@ -11,27 +11,13 @@ pub static COMMANDS: &[CommandSpec] = &[
     spec(
         BOTH,
         "shovel_status",
-        "",
-        "",
         "Lists the shovels of all vhosts and their status",
         shovel_status,
     ),
-    spec(
-        CTL,
-        "restart_shovel",
-        "name",
-        "",
-        "Restarts a shovel",
-        restart_shovel,
-    ),
-    spec(
-        CTL,
-        "delete_shovel",
-        "name",
-        "force",
-        "Deletes a shovel",
-        delete_shovel,
-    ),
+    spec(CTL, "restart_shovel", "Restarts a shovel", restart_shovel).args("name"),
+    spec(CTL, "delete_shovel", "Deletes a shovel", delete_shovel)
+        .args("name")
+        .options("force"),
 ];
 
 /// Each column of the tool, with the API field that it comes from.

@@ -93,26 +93,34 @@ pub struct CommandSpec {
     pub run: CommandFn,
 }
 
-/// Builds a row of a command table.
+/// Builds a row of a command table, without arguments or options.
 pub const fn spec(
     tools: u8,
     name: &'static str,
-    args: &'static str,
-    options: &'static str,
     about: &'static str,
     run: CommandFn,
 ) -> CommandSpec {
     CommandSpec {
-        name,
         tools,
-        args,
-        options,
+        name,
+        args: "",
+        options: "",
         about,
         run,
     }
 }
 
 impl CommandSpec {
+    /// Sets the positional arguments.
+    pub const fn args(self, args: &'static str) -> Self {
+        Self { args, ..self }
+    }
+
+    /// Sets the options.
+    pub const fn options(self, options: &'static str) -> Self {
+        Self { options, ..self }
+    }
+
     /// Whether `tool` has this command.
     pub const fn belongs_to(&self, tool: Tool) -> bool {
         self.tools & tool.bit() != 0

@@ -15,40 +15,32 @@ pub static COMMANDS: &[CommandSpec] = &[
     spec(
         BOTH,
         "await_startup",
-        "",
-        "",
         "Waits until the node is running",
         await_startup,
     ),
     spec(
         BOTH,
         "wait",
-        "pidfile?",
-        "pid=",
         "Waits until the node is running; fails if the given process exits",
         wait,
-    ),
+    )
+    .args("pidfile?")
+    .options("pid="),
     spec(
         BOTH | UPGRADE,
         "has_reached_target_cluster_size",
-        "",
-        "",
         "Checks that as many nodes are online as cluster_formation.target_cluster_size_hint specifies",
         has_reached_target_size,
     ),
     spec(
         DIAG,
         "check_if_metadata_store_is_initialized",
-        "",
-        "",
         "Checks that the topology has a leader",
         |call| check_metadata_store(call, "metadata-store/initialized"),
     ),
     spec(
         DIAG,
         "check_if_metadata_store_is_initialized_with_data",
-        "",
-        "",
         "Checks that the topology has a leader",
         |call| check_metadata_store(call, "metadata-store/initialized/with-data"),
     ),

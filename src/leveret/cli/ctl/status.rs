@@ -15,27 +15,16 @@ use super::output::{CommandFailure, CommandOutput};
 use super::spec::{BOTH, CommandSpec, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
-    spec(
-        BOTH,
-        "status",
-        "",
-        "unit=",
-        "Shows the status of the node",
-        status,
-    ),
+    spec(BOTH, "status", "Shows the status of the node", status).options("unit="),
     spec(
         BOTH,
         "cluster_status",
-        "",
-        "",
         "Shows the nodes of the cluster",
         cluster_status,
     ),
     spec(
         BOTH,
         "report",
-        "",
-        "",
         "Prints a full status report for troubleshooting",
         report,
     ),

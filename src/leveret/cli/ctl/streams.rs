@@ -20,75 +20,69 @@ pub static COMMANDS: &[CommandSpec] = &[
     spec(
         CTL | STREAMS,
         "add_super_stream",
-        "name",
-        SUPER_STREAM_OPTIONS,
         "Creates a super stream and its partitions",
         add_super_stream,
-    ),
+    )
+    .args("name")
+    .options(SUPER_STREAM_OPTIONS),
     spec(
         CTL | STREAMS,
         "delete_super_stream",
-        "name",
-        "",
         "Deletes a super stream and its partitions",
         delete_super_stream,
-    ),
+    )
+    .args("name"),
     spec(
         LISTING,
         "list_stream_connections",
-        "column*",
-        "",
         "Lists the connections of the stream protocol",
         list_connections,
-    ),
+    )
+    .args("column*"),
     spec(
         LISTING,
         "list_stream_publishers",
-        "column*",
-        "",
         "Lists the stream publishers of a vhost",
         list_publishers,
-    ),
+    )
+    .args("column*"),
     spec(
         LISTING,
         "list_stream_consumers",
-        "column*",
-        "",
         "Lists the stream consumers of a vhost",
         list_consumers,
-    ),
+    )
+    .args("column*"),
     spec(
         LISTING,
         "list_stream_consumer_groups",
-        "column*",
-        "",
         "Lists the single active consumer groups of a vhost",
         list_groups,
-    ),
+    )
+    .args("column*"),
     spec(
         LISTING,
         "list_stream_group_consumers",
-        "column*",
-        "stream= reference=",
         "Lists the consumers of a group",
         list_group_consumers,
-    ),
+    )
+    .args("column*")
+    .options("stream= reference="),
     spec(
         LISTING,
         "list_stream_tracking",
-        "stream",
-        "all offset writer",
         "Lists a stream's stored offsets and publishers",
         list_tracking,
-    ),
+    )
+    .args("stream")
+    .options("all offset writer"),
     spec(
         CTL | STREAMS,
         "reset_offset",
-        "",
-        "stream= reference=",
         "Forgets a stored offset",
         reset_offset,
-    ),
+    )
+    .options("stream= reference="),
 ];
 
 const PUBLISHER_COLUMNS: [&str; 8] = [

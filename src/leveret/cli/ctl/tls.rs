@@ -12,24 +12,19 @@ pub static COMMANDS: &[CommandSpec] = &[
     spec(
         DIAG,
         "cipher_suites",
-        "",
-        "format= all",
         "Lists the supported TLS cipher suites",
         cipher_suites,
-    ),
+    )
+    .options("format= all"),
     spec(
         DIAG,
         "tls_versions",
-        "",
-        "",
         "Lists the supported TLS versions",
         tls_versions,
     ),
     spec(
         DIAG,
         "certificates",
-        "",
-        "",
         "Shows the certificates the node serves",
         certificates,
     ),

@@ -12,86 +12,52 @@ use super::spec::{BOTH, CTL, CommandSpec, spec};
 const OPTIONS: &str = "description= tags= default-queue-type= protected-from-deletion=";
 
 pub static COMMANDS: &[CommandSpec] = &[
-    spec(
-        CTL,
-        "add_vhost",
-        "vhost_name",
-        OPTIONS,
-        "Creates a vhost",
-        add_vhost,
-    ),
+    spec(CTL, "add_vhost", "Creates a vhost", add_vhost)
+        .args("vhost_name")
+        .options(OPTIONS),
     spec(
         CTL,
         "delete_vhost",
-        "vhost_name",
-        "",
         "Deletes a vhost and everything in it",
         delete_vhost,
-    ),
+    )
+    .args("vhost_name"),
     spec(
         CTL,
         "update_vhost_metadata",
-        "vhost_name",
-        OPTIONS,
         "Updates a vhost's metadata",
         update_vhost_metadata,
-    ),
-    spec(
-        CTL,
-        "set_vhost_tags",
-        "vhost_name tag*",
-        "",
-        "Sets a vhost's tags",
-        set_vhost_tags,
-    ),
+    )
+    .args("vhost_name")
+    .options(OPTIONS),
+    spec(CTL, "set_vhost_tags", "Sets a vhost's tags", set_vhost_tags).args("vhost_name tag*"),
     spec(
         CTL,
         "enable_vhost_deletion_protection",
-        "vhost_name",
-        "",
         "Protects a vhost from deletion",
         protect,
-    ),
+    )
+    .args("vhost_name"),
     spec(
         CTL,
         "disable_vhost_deletion_protection",
-        "vhost_name",
-        "",
         "Removes a vhost's deletion protection",
         unprotect,
-    ),
+    )
+    .args("vhost_name"),
     spec(
         CTL,
         "restart_vhost",
-        "",
-        "",
         "Has no effect: vhosts never stop",
         restart_vhost,
     ),
-    spec(
-        CTL,
-        "trace_on",
-        "",
-        "",
-        "Turns the vhost's tracing on",
-        |call| trace(call, true),
-    ),
-    spec(
-        CTL,
-        "trace_off",
-        "",
-        "",
-        "Turns the vhost's tracing off",
-        |call| trace(call, false),
-    ),
-    spec(
-        BOTH,
-        "list_vhosts",
-        "column*",
-        "",
-        "Lists vhosts",
-        list_vhosts,
-    ),
+    spec(CTL, "trace_on", "Turns the vhost's tracing on", |call| {
+        trace(call, true)
+    }),
+    spec(CTL, "trace_off", "Turns the vhost's tracing off", |call| {
+        trace(call, false)
+    }),
+    spec(BOTH, "list_vhosts", "Lists vhosts", list_vhosts).args("column*"),
 ];
 
 const COLUMNS: [&str; 9] = [
