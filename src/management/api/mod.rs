@@ -41,6 +41,7 @@ pub use self::access::keys::{
 };
 use self::access::logins;
 pub use self::access::passwords::{PasswordPolicy, PasswordRule};
+pub(crate) use self::client::channels::describe_connections;
 pub(crate) use self::client::streams::highest_lags;
 use self::doctor::Doctor;
 pub(super) use self::doctor::certificates as certificates_served;
@@ -56,6 +57,7 @@ pub use self::options::ApiOptions;
 use self::queue::{disk_usage, head_timestamps};
 use self::statistics::samples;
 use self::statistics::samples::Samples;
+pub(crate) use self::statistics::samples::leads;
 pub use self::topology::defaults::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefaults};
 pub use self::topology::definition_files;
 pub use self::topology::import::import_at_startup as import;

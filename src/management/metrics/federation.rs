@@ -1,7 +1,7 @@
 //! Metrics of the federation links on this node. Nothing is written if there are none.
 
 use super::MetricsState;
-use super::text::{FamilyKind, MetricsWriter, labels};
+use super::text::{MetricsWriter, labels};
 use leveret_federation::LinkView;
 
 pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
@@ -9,11 +9,7 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     if links.is_empty() {
         return;
     }
-    text.raw_family(
-        "rabbitmq_federation_links",
-        FamilyKind::Gauge,
-        "Number of federation links",
-    );
+    text.raw_family("rabbitmq_federation_links", "Number of federation links");
     for status in ["starting", "running", "error"] {
         text.sample(
             &labels(&[("status", status)]),
@@ -23,22 +19,20 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
                 .count(),
         );
     }
-    let families: [(&str, FamilyKind, &str, fn(&LinkView) -> Option<u64>); 2] = [
+    let families: [(&str, &str, fn(&LinkView) -> Option<u64>); 2] = [
         (
             "leveret_federation_link_lag_messages",
-            FamilyKind::Gauge,
             "Messages that wait at a link's upstream or are in flight",
             |link| link.progress.lag,
         ),
         (
             "leveret_federation_link_forwarded_total",
-            FamilyKind::Counter,
             "Messages that a link has forwarded",
             |link| Some(link.progress.forwarded),
         ),
     ];
-    for (name, kind, help, value) in families {
-        text.raw_family(name, kind, help);
+    for (name, help, value) in families {
+        text.raw_family(name, help);
         for (key, value) in links
             .iter()
             .filter_map(|link| Some((&link.definition.key, value(link)?)))

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::MetricsState;
-use super::text::{FamilyKind, MetricsWriter, labels};
+use super::text::{MetricsWriter, labels};
 use leveret_base::{Clock, SystemClock, Timestamp, WallClock};
 
 const FAILING_SUBSCRIPTIONS_MAX: usize = 20;
@@ -19,7 +19,7 @@ pub fn age_seconds(since: Timestamp) -> f64 {
 /// Writes the health metrics, which are aggregates on every endpoint.
 pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     let help = "Problems that leveret doctor reports for this node, checked every 5 s";
-    text.raw_family("leveret_doctor_findings", FamilyKind::Gauge, help);
+    text.raw_family("leveret_doctor_findings", help);
     for (severity, kind, count) in state.api.doctor.counts() {
         let labels = labels(&[("severity", severity.name()), ("kind", kind.name())]);
         text.sample(&labels, count);
@@ -28,13 +28,12 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     let unreachable = cluster.monitor().unreachable_nodes();
     text.single(
         "unreachable_cluster_peers_count",
-        FamilyKind::Gauge,
         "Peers that have not responded to this node for at least 5 s",
         unreachable.len(),
     );
     let help =
         "Seconds since an unreachable peer last responded to this node; 0 while it is reachable";
-    text.raw_family("leveret_node_unreachable_seconds", FamilyKind::Gauge, help);
+    text.raw_family("leveret_node_unreachable_seconds", help);
     for (name, unreachable_for) in cluster.peers_by_name() {
         text.sample(
             &labels(&[("peer", &name)]),
@@ -42,10 +41,13 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
         );
     }
     let help = "1 while this node's disk has stalled, so that it takes part in no broker set";
-    text.raw_family("leveret_node_disk_stalled", FamilyKind::Gauge, help);
-    text.sample("", u8::from(cluster.monitor().is_stalled()));
+    text.raw_single(
+        "leveret_node_disk_stalled",
+        help,
+        u8::from(cluster.monitor().is_stalled()),
+    );
     let help = "Seconds since this node's replica was last up to date";
-    text.raw_family("leveret_set_lag_seconds", FamilyKind::Gauge, help);
+    text.raw_family("leveret_set_lag_seconds", help);
     for replica in cluster.reports().replicas() {
         text.sample(
             &labels(&[("set", &replica.set.to_string())]),
@@ -53,11 +55,7 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
         );
     }
     let help = "Earliest expiry time of a listener's certificates, in Unix seconds";
-    text.raw_family(
-        "leveret_certificate_end_time_seconds",
-        FamilyKind::Gauge,
-        help,
-    );
+    text.raw_family("leveret_certificate_end_time_seconds", help);
     let mut expiries = BTreeMap::new();
     for certificate in crate::api::certificates_served(&state.api) {
         let expiry = expiries
@@ -69,13 +67,9 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
         text.sample(&labels(&[("protocol", protocol)]), expiry);
     }
     let help = "Age of the oldest ready message in the queues that this node leads";
-    text.raw_family(
+    text.raw_single(
         "leveret_oldest_message_age_seconds",
-        FamilyKind::Gauge,
         help,
-    );
-    text.sample(
-        "",
         state.api.doctor.trends.oldest().map_or(0.0, age_seconds),
     );
     write_failing_subscriptions(text, state);
@@ -84,11 +78,7 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
 fn write_failing_subscriptions(text: &mut MetricsWriter, state: &MetricsState) {
     let help =
         "Time from the first to the latest of a subscription's consecutive failed deliveries";
-    text.raw_family(
-        "leveret_subscription_failing_seconds",
-        FamilyKind::Gauge,
-        help,
-    );
+    text.raw_family("leveret_subscription_failing_seconds", help);
     let stats = state.api.push_stats();
     for one in stats.failing(WallClock.now(), FAILING_SUBSCRIPTIONS_MAX) {
         let labels = labels(&[

@@ -24,7 +24,7 @@ mod timeouts;
 mod trace;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use axum::Router;
 use axum::extract::{ConnectInfo, RawQuery, Request, State};
@@ -35,10 +35,9 @@ use axum::routing::get;
 use prometheus::TextEncoder;
 use tokio::sync::Semaphore;
 
-use self::objects::DescribedClients;
 use self::text::MetricsWriter;
 use self::timeouts::ConsumerTimeouts;
-use super::api::{Api, highest_lags};
+use super::api::{Api, describe_connections, highest_lags};
 use leveret_core::{Broker, alarm};
 use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_http::web::{ClientAddress, WebListener};
@@ -49,8 +48,6 @@ pub(super) use self::node::{max_fds, open_fds, tasks};
 
 /// The maximum number of concurrent per-object scrapes. Further ones wait.
 const SCRAPES_MAX: usize = 2;
-/// A connection that does not describe its channels within this time is omitted.
-const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PATTERN_MAX: usize = 1_024;
 
 /// The state that a scrape reads.
@@ -247,7 +244,7 @@ impl ScrapeScope {
 }
 
 async fn per_object(State(state): State<Arc<MetricsState>>) -> Response {
-    let described = describe_clients(&state).await;
+    let described = describe_connections(state.node.clients.all()).await;
     let lags = highest_lags(&state.api).await;
     let write = move |state: &MetricsState| {
         let mut text = MetricsWriter::new("rabbitmq_");
@@ -288,15 +285,14 @@ async fn detailed(State(state): State<Arc<MetricsState>>, RawQuery(query): RawQu
         .iter()
         .any(|family| objects::needs_descriptions(family));
     let described = if needs_descriptions {
-        describe_clients(&state).await
+        describe_connections(state.node.clients.all()).await
     } else {
         Vec::new()
     };
     let write = move |state: &MetricsState| {
         let mut text = MetricsWriter::new("rabbitmq_detailed_");
         node::identity(&mut text, state, "detailed");
-        let is_queue_family =
-            |family: &String| queues::DETAILED_FAMILIES.contains(&family.as_str());
+        let is_queue_family = |family: &String| queues::is_detailed_family(family);
         let rows = match families.iter().any(is_queue_family) {
             true => queues::rows(state, &scope),
             false => Vec::new(),
@@ -350,18 +346,6 @@ fn selection(
         families.retain(|family| family != "queue_consumer_count");
     }
     Ok((families, scope))
-}
-
-/// Requests the channel details that only each connection's task knows.
-async fn describe_clients(state: &MetricsState) -> DescribedClients {
-    let mut all = Vec::new();
-    for chunk in state.node.clients.all().chunks(256) {
-        let requests = chunk.iter().map(|client| client.describe(DESCRIBE_TIMEOUT));
-        let descriptions = futures_util::future::join_all(requests.collect::<Vec<_>>()).await;
-        let descriptions = descriptions.into_iter().map(Option::unwrap_or_default);
-        all.extend(chunk.iter().cloned().zip(descriptions));
-    }
-    all
 }
 
 /// Writes a per-object scrape once a permit is available.

@@ -1,7 +1,7 @@
 //! Metrics of the cluster's MQTT sessions and retained messages. Every node reports the same values.
 
 use super::MetricsState;
-use super::text::{FamilyKind, MetricsWriter};
+use super::text::MetricsWriter;
 
 const FAMILIES: [(&str, &str); 3] = [
     (
@@ -21,7 +21,6 @@ const FAMILIES: [(&str, &str); 3] = [
 pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     let totals = state.api.mqtt.totals();
     for ((name, help), value) in FAMILIES.into_iter().zip(totals) {
-        text.raw_family(name, FamilyKind::Gauge, help);
-        text.sample("", value as f64);
+        text.raw_single(name, help, value as f64);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::MetricsState;
-use super::text::{FamilyKind, MetricsWriter, labels};
+use super::text::{MetricsWriter, labels};
 use leveret_base::{Clock, WallClock};
 use leveret_core::alarm;
 
@@ -12,7 +12,7 @@ pub fn identity(text: &mut MetricsWriter, state: &MetricsState, endpoint: &str) 
     let names = &state.names;
     let cluster = state.node.cluster_name();
     let help = "RabbitMQ node & cluster identity info";
-    text.raw_family("rabbitmq_identity_info", FamilyKind::Untyped, help);
+    text.untyped_family("rabbitmq_identity_info", help);
     let identity = labels(&[
         ("rabbitmq_node", &names.node),
         ("rabbitmq_cluster", &cluster),
@@ -21,7 +21,7 @@ pub fn identity(text: &mut MetricsWriter, state: &MetricsState, endpoint: &str) 
     ]);
     text.sample(&identity, 1);
     let help = "RabbitMQ & Erlang/OTP version info";
-    text.raw_family("rabbitmq_build_info", FamilyKind::Untyped, help);
+    text.untyped_family("rabbitmq_build_info", help);
     let build = labels(&[
         ("rabbitmq_version", &names.version),
         ("prometheus_plugin_version", &names.version),
@@ -41,25 +41,26 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     persister(text, state);
     for (name, help, active) in [
         (
-            "alarms_memory_used_watermark",
+            "rabbitmq_alarms_memory_used_watermark",
             "is 1 if VM memory watermark alarm is in effect",
             state.node.alarms.own().memory,
         ),
         (
-            "alarms_free_disk_space_watermark",
+            "rabbitmq_alarms_free_disk_space_watermark",
             "is 1 if free disk space watermark alarm is in effect",
             state.node.alarms.own().disk,
         ),
         (
-            "alarms_file_descriptor_limit",
+            "rabbitmq_alarms_file_descriptor_limit",
             "is 1 if file descriptor limit alarm is in effect",
             false,
         ),
     ] {
-        text.single(name, FamilyKind::Untyped, help, u8::from(active));
+        text.untyped_family(name, help);
+        text.sample("", u8::from(active));
     }
     let help = "is 1 if another node has an alarm for this resource, which can also block publishers on this node";
-    text.raw_family("leveret_peer_alarms", FamilyKind::Gauge, help);
+    text.raw_family("leveret_peer_alarms", help);
     for (node, alarm) in state.node.alarms.others() {
         for resource in alarm.raised_names() {
             text.sample(&labels(&[("peer", &node), ("resource", resource)]), 1);
@@ -68,8 +69,7 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     let now = WallClock.now().0 / 1000;
     let started = now.saturating_sub(state.started.elapsed().as_secs());
     let help = "Start time of the process since unix epoch in seconds";
-    text.raw_family("process_start_time_seconds", FamilyKind::Gauge, help);
-    text.sample("", started);
+    text.raw_single("process_start_time_seconds", help, started);
 }
 
 /// Writes one of the node-level families of `/metrics/detailed`.
@@ -108,7 +108,7 @@ fn coarse(text: &mut MetricsWriter, state: &MetricsState) {
         ),
     ];
     for (name, help, value) in rows {
-        text.single(name, FamilyKind::Gauge, help, value);
+        text.single(name, help, value);
     }
     for (name, help) in [
         (
@@ -124,7 +124,7 @@ fn coarse(text: &mut MetricsWriter, state: &MetricsState) {
             "Always 0: Leveret has no Erlang scheduler",
         ),
     ] {
-        text.single(name, FamilyKind::Counter, help, 0);
+        text.single(name, help, 0);
     }
 }
 
@@ -156,11 +156,11 @@ fn limits(text: &mut MetricsWriter, state: &MetricsState) {
         ),
     ];
     for (name, help, value) in rows {
-        text.single(name, FamilyKind::Gauge, help, value);
+        text.single(name, help, value);
     }
     let uptime = state.started.elapsed().as_secs_f64();
     let help = "Node uptime in seconds";
-    text.single("erlang_uptime_seconds", FamilyKind::Gauge, help, uptime);
+    text.single("erlang_uptime_seconds", help, uptime);
 }
 
 /// Legacy RabbitMQ I/O counters, which RabbitMQ itself now reports as 0.
@@ -210,24 +210,15 @@ fn persister(text: &mut MetricsWriter, state: &MetricsState) {
             syncs,
         ),
     ] {
-        text.single(name, FamilyKind::Counter, help, value);
+        text.single(name, help, value);
     }
+    let help = "Not applicable to Leveret; exported for compatibility with RabbitMQ";
     for name in LEGACY_COUNTERS {
-        text.single(
-            name,
-            FamilyKind::Counter,
-            "Not applicable to Leveret; exported for compatibility with RabbitMQ",
-            0,
-        );
+        text.single(name, help, 0);
     }
     let help = "Total time of writes and the syncs that follow";
     let seconds = micros as f64 / 1e6;
-    text.single(
-        "io_sync_time_seconds_total",
-        FamilyKind::Counter,
-        help,
-        seconds,
-    );
+    text.single("io_sync_time_seconds_total", help, seconds);
 }
 
 /// Writes the churn counters of connections, channels and queues.
@@ -270,7 +261,7 @@ pub fn churn(text: &mut MetricsWriter, state: &MetricsState) {
             &stats.queues_deleted,
         ),
     ] {
-        text.single(name, FamilyKind::Counter, help, value.get());
+        text.single(name, help, value.get());
     }
 }
 
@@ -297,7 +288,7 @@ pub fn auth(text: &mut MetricsWriter, state: &MetricsState) {
             &stats.http_auth_attempts_failed,
         ),
     ] {
-        text.family(name, FamilyKind::Counter, help);
+        text.family(name, help);
         text.sample("protocol=\"amqp091\"", amqp.get());
         text.sample("protocol=\"http\"", http.get());
     }
@@ -317,12 +308,7 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
             ("messages_acked_total", stats.acknowledged.get()),
         ] {
             let help = format!("{} {help}", name.replace('_', " "));
-            text.single(
-                &format!("{object}_{name}"),
-                FamilyKind::Counter,
-                &help,
-                value,
-            );
+            text.single(&format!("{object}_{name}"), &help, value);
         }
     }
     for (object, help) in [("channel", "on channels"), ("exchange", "to exchanges")] {
@@ -339,25 +325,16 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
             ),
         ] {
             let help = format!("{} {help}", name.replace('_', " "));
-            text.single(
-                &format!("{object}_{name}"),
-                FamilyKind::Counter,
-                &help,
-                value,
-            );
+            text.single(&format!("{object}_{name}"), &help, value);
         }
     }
     let consumers = stats.consumers.get();
     let help = "Consumers on channels";
-    text.single("channel_consumers", FamilyKind::Gauge, help, consumers);
+    text.single("channel_consumers", help, consumers);
     let help = "Channels on connections";
     let channels = stats.channels.get();
-    text.single("connection_channels", FamilyKind::Gauge, help, channels);
-    text.family(
-        "global_consumers",
-        FamilyKind::Gauge,
-        "Current number of consumers",
-    );
+    text.single("connection_channels", help, channels);
+    text.family("global_consumers", "Current number of consumers");
     for (protocol, count) in stats.consumers_by_protocol.all() {
         text.sample(&labels(&[("protocol", protocol)]), count);
     }
@@ -380,11 +357,7 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
             count as i64,
         );
     }
-    text.family(
-        "global_publishers",
-        FamilyKind::Gauge,
-        "Current number of publishers",
-    );
+    text.family("global_publishers", "Current number of publishers");
     for (protocol, count) in publishers.all() {
         text.sample(&labels(&[("protocol", protocol)]), count);
     }
@@ -419,23 +392,13 @@ pub fn memory(text: &mut MetricsWriter) {
         "runtime_allocated_unused",
         "runtime_reserved_unallocated",
     ];
+    let help = "Not measured separately; exported for compatibility with RabbitMQ";
     for part in PARTS {
-        let name = format!("memory_{part}_bytes");
-        text.single(
-            &name,
-            FamilyKind::Gauge,
-            "Not measured separately; exported for compatibility with RabbitMQ",
-            0,
-        );
+        text.single(&format!("memory_{part}_bytes"), help, 0);
     }
     let used = alarm::resident_bytes().unwrap_or(0);
     let help = "Memory of the process";
-    text.single(
-        "memory_other_erlang_process_bytes",
-        FamilyKind::Gauge,
-        help,
-        used,
-    );
+    text.single("memory_other_erlang_process_bytes", help, used);
 }
 
 /// Returns the number of open file descriptors.
@@ -477,7 +440,7 @@ pub fn shovels(text: &mut MetricsWriter, state: &MetricsState) {
             *counts.entry(view.state.name()).or_insert(0u32) += 1;
         }
         if !counts.is_empty() {
-            text.raw_family(family, FamilyKind::Gauge, help);
+            text.raw_family(family, help);
         }
         for (status, count) in counts {
             text.sample(&labels(&[("status", status)]), count);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::text::{FamilyKind, Metric, MetricsWriter, labels};
+use super::text::{Metric, MetricsWriter, labels};
 use super::{MetricsState, ScrapeScope};
 use leveret_core::{ChannelMeter, Client, MessageCounter, MessageCounts};
 
@@ -59,37 +59,30 @@ pub fn write_family(
 }
 
 fn exchanges(text: &mut MetricsWriter, state: &MetricsState, scope: &ScrapeScope) {
-    let mut all = state.node.meters.exchanges();
-    all.retain(|(vhost, ..)| scope.has_vhost(vhost));
-    let rows: Vec<(String, [u64; 4])> = all
-        .iter()
-        .map(|(vhost, name, values)| {
-            let name = String::from_utf8_lossy(name);
-            (labels(&[("vhost", vhost), ("exchange", &name)]), *values)
-        })
-        .collect();
-    for (at, name, help) in [
+    const METRICS: &[Metric<[u64; 4], u64>] = &[
         (
-            0,
             "exchange_messages_published_total",
             "Messages published into an exchange",
+            |values| values[0],
         ),
         (
-            2,
             "exchange_messages_unroutable_returned_total",
             "Messages published as mandatory into an exchange and returned to the publisher as unroutable",
+            |values| values[2],
         ),
         (
-            3,
             "exchange_messages_unroutable_dropped_total",
             "Messages published as non-mandatory into an exchange and dropped as unroutable",
+            |values| values[3],
         ),
-    ] {
-        text.family(name, FamilyKind::Counter, help);
-        for (labels, values) in &rows {
-            text.sample(labels, values[at]);
-        }
-    }
+    ];
+    let mut all = state.node.meters.exchanges();
+    all.retain(|(vhost, ..)| scope.has_vhost(vhost));
+    let rows = all.iter().map(|(vhost, name, values)| {
+        let name = String::from_utf8_lossy(name);
+        (labels(&[("vhost", vhost), ("exchange", &name)]), *values)
+    });
+    text.families(None, METRICS, rows);
 }
 
 fn connections(text: &mut MetricsWriter, state: &MetricsState, coarse: bool) {
@@ -120,11 +113,8 @@ fn connections(text: &mut MetricsWriter, state: &MetricsState, coarse: bool) {
             u64::from(client.channels.load(Ordering::Relaxed))
         }),
     ];
-    let clients = state.node.clients.all();
-    let label_sets = clients.iter();
-    let label_sets = label_sets.map(|client| labels(&[("connection", &client.name())]));
-    let label_sets: Vec<String> = label_sets.collect();
-    let rows = label_sets.iter().map(String::as_str).zip(&clients);
+    let clients = state.node.clients.all().into_iter();
+    let rows = clients.map(|client| (labels(&[("connection", &client.name())]), client));
     text.families(None, if coarse { COARSE } else { DETAILED }, rows);
 }
 
@@ -132,15 +122,19 @@ fn channel_labels(client: &Client, number: u16) -> String {
     labels(&[("channel", &format!("{} ({number})", client.name()))])
 }
 
-fn channels(text: &mut MetricsWriter, state: &MetricsState, described: &DescribedClients) {
+/// Returns the labels and the meter of every channel.
+fn channel_meters(state: &MetricsState) -> Vec<(String, Arc<ChannelMeter>)> {
     let mut rows = Vec::new();
     for client in state.node.clients.all() {
         for meter in client.meters() {
             rows.push((channel_labels(&client, meter.number), meter));
         }
     }
-    type MeterValue = fn(&ChannelMeter) -> u64;
-    let meter_gauges: [(&str, &str, MeterValue); 2] = [
+    rows
+}
+
+fn channels(text: &mut MetricsWriter, state: &MetricsState, described: &DescribedClients) {
+    const METERS: &[Metric<ChannelMeter, u64>] = &[
         (
             "channel_messages_unacked",
             "Delivered but not yet acknowledged messages",
@@ -152,19 +146,12 @@ fn channels(text: &mut MetricsWriter, state: &MetricsState, described: &Describe
             |meter| meter.unconfirmed.load(Ordering::Relaxed),
         ),
     ];
-    for (name, help, value) in meter_gauges {
-        text.family(name, FamilyKind::Gauge, help);
-        for (labels, meter) in &rows {
-            text.sample(labels, value(meter));
-        }
-    }
+    text.families(None, METERS, channel_meters(state).into_iter());
     let views = described.iter().flat_map(|(client, description)| {
         let channels = description.channels.iter();
         channels.map(|view| (channel_labels(client, view.state.number), view))
     });
-    let views: Vec<_> = views.collect();
-    type ViewValue = fn(&leveret_core::ChannelView) -> u64;
-    let view_gauges: [(&str, &str, ViewValue); 5] = [
+    const VIEWS: &[Metric<leveret_core::ChannelView, u64>] = &[
         ("channel_consumers", "Consumers on a channel", |view| {
             view.consumers.len() as u64
         }),
@@ -189,12 +176,7 @@ fn channels(text: &mut MetricsWriter, state: &MetricsState, described: &Describe
             |view| u64::from(view.state.global_prefetch),
         ),
     ];
-    for (name, help, value) in view_gauges {
-        text.family(name, FamilyKind::Gauge, help);
-        for (labels, view) in &views {
-            text.sample(labels, value(view));
-        }
-    }
+    text.families(None, VIEWS, views);
 }
 
 type ChannelCounters = &'static [(&'static str, MessageCounter)];
@@ -232,15 +214,12 @@ const CONSUMING: ChannelCounters = &[
 ];
 
 fn channel_counters(text: &mut MetricsWriter, state: &MetricsState, metrics: ChannelCounters) {
-    let mut rows: Vec<(String, MessageCounts)> = Vec::new();
-    for client in state.node.clients.all() {
-        for meter in client.meters() {
-            rows.push((channel_labels(&client, meter.number), meter.counts.read()));
-        }
-    }
+    let meters = channel_meters(state).into_iter();
+    let rows = meters.map(|(labels, meter)| (labels, meter.counts.read()));
+    let rows: Vec<(String, MessageCounts)> = rows.collect();
     for (name, count) in metrics {
         let help = name.trim_end_matches("_total").replace('_', " ");
-        text.family(name, FamilyKind::Counter, &help);
+        text.family(name, &help);
         for (labels, counts) in &rows {
             text.sample(labels, counts.get(*count));
         }
@@ -252,7 +231,7 @@ fn cluster(text: &mut MetricsWriter, state: &MetricsState, family: &str, scope: 
     let topology = state.node.cluster.topology();
     if family == "vhost_status" {
         let help = "Whether a given vhost is running";
-        text.raw_family("rabbitmq_cluster_vhost_status", FamilyKind::Gauge, help);
+        text.raw_family("rabbitmq_cluster_vhost_status", help);
         let names: Vec<String> =
             topology.read(|topology| topology.vhost_table().names().map(str::to_owned).collect());
         for name in names.iter().filter(|name| scope.has_vhost(name)) {
@@ -270,7 +249,7 @@ fn cluster(text: &mut MetricsWriter, state: &MetricsState, family: &str, scope: 
             "Enumerates exchanges without any additional info",
         ),
     };
-    text.raw_family(name, FamilyKind::Gauge, help);
+    text.raw_family(name, help);
     let counts = match family {
         "exchange_bindings" => Some(topology.read(|topology| {
             let mut counts = leveret_base::HashMap::<(String, String), u64>::default();

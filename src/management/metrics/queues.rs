@@ -6,8 +6,9 @@
 //! partition, are counted only by the leader of its first partition.
 
 use super::health::age_seconds;
-use super::text::{FamilyKind, Metric, MetricsWriter, labels};
+use super::text::{LEVERET_PREFIX, Metric, MetricsWriter, labels};
 use super::{MetricsState, ScrapeScope};
+use crate::api::leads;
 use leveret_api_types::sets::DiskBytes;
 use leveret_base::{Clock, HashMap, QueueId, Timestamp, WallClock};
 use leveret_queue::set::{ConsumerCapacity, QueueCounters, QueueStats};
@@ -24,18 +25,10 @@ pub const FAMILIES: &[&str] = &[
     "queue_delivery_metrics",
     "channel_queue_exchange_metrics",
 ];
-/// Families that `/metrics/detailed` accepts.
-pub const DETAILED_FAMILIES: &[&str] = &[
-    "queue_coarse_metrics",
-    "queue_age_metrics",
-    "queue_delay_metrics",
-    "queue_disk_metrics",
-    "queue_retention_metrics",
-    "queue_consumer_count",
-    "queue_metrics",
-    "queue_delivery_metrics",
-    "channel_queue_exchange_metrics",
-];
+/// Whether `/metrics/detailed` accepts this name as a family of queue metrics.
+pub fn is_detailed_family(family: &str) -> bool {
+    FAMILIES.contains(&family) || family == "queue_consumer_count"
+}
 
 /// A queue that has a partition on this node.
 #[derive(Debug)]
@@ -61,7 +54,7 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
     let (mut queues, mut ready, mut unsettled, mut consumers) = (0, 0, 0, 0);
     let (mut ready_bytes, mut unsettled_bytes) = (0, 0);
     for (set, handle) in state.node.cluster.sets() {
-        let is_leader = handle.group().is_none_or(|group| group.is_leader());
+        let is_leader = leads(handle);
         let counted_elsewhere: Vec<QueueId> = state.node.cluster.topology().read(|topology| {
             let others = topology
                 .queue_table()
@@ -122,7 +115,7 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
             unsettled_bytes,
         ),
     ] {
-        text.single(name, FamilyKind::Gauge, help, value);
+        text.single(name, help, value);
     }
 }
 
@@ -133,7 +126,7 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
         HashMap::<QueueId, usize>::default(),
     );
     for (set, handle) in state.node.cluster.sets() {
-        let is_leader = handle.group().is_none_or(|group| group.is_leader());
+        let is_leader = leads(handle);
         let usage = state.api.disk_usages.of(handle);
         for batch in handle.queue_stats() {
             let oldest_ready = match is_leader {
@@ -410,77 +403,56 @@ const PUBLISHED: &[Metric<QueueMetricsRow, u64>] = &[(
 
 /// Writes a line per queue for each metric of a family.
 pub fn write_family(text: &mut MetricsWriter, rows: &[QueueMetricsRow], family: &str) {
-    let (per_queue, per_partition): (&[&[_]], &[&[_]]) = match family {
-        "queue_coarse_metrics" => (&[], &[COARSE]),
-        "queue_age_metrics"
-        | "queue_delay_metrics"
-        | "queue_disk_metrics"
-        | "queue_retention_metrics" => (&[], &[]),
-        "queue_consumer_count" => (&[CONSUMERS], &[]),
-        "queue_metrics" => (&[CONSUMERS], &[DETAILED]),
-        "queue_delivery_metrics" => (&[], &[DELIVERY]),
-        "channel_queue_exchange_metrics" => (&[], &[PUBLISHED]),
-        _ => return,
-    };
     let led_rows = rows.iter().filter(|row| row.is_leader);
     let led_rows = led_rows.map(|row| (&*row.labels, row));
-    for metrics in per_queue {
-        text.families(
-            None,
-            metrics,
-            led_rows.clone().filter(|(_, row)| row.leads_first),
-        );
-    }
-    for metrics in per_partition {
-        text.families(None, metrics, led_rows.clone());
-    }
+    let first_partitions = led_rows.clone().filter(|(_, row)| row.leads_first);
     match family {
+        "queue_coarse_metrics" => text.families(None, COARSE, led_rows),
+        "queue_consumer_count" => text.families(None, CONSUMERS, first_partitions),
         "queue_metrics" => {
+            text.families(None, CONSUMERS, first_partitions);
+            text.families(None, DETAILED, led_rows.clone());
             text.families(None, CAPACITY, led_rows.clone());
-            text.families(
-                None,
-                HEAD,
-                led_rows.filter(|(_, row)| row.head_timestamp.is_some()),
-            );
+            let with_head = led_rows.filter(|(_, row)| row.head_timestamp.is_some());
+            text.families(None, HEAD, with_head);
+            write_info(text, rows);
         }
-        "queue_age_metrics" => text.families(Some("leveret_"), MESSAGE_AGE, led_rows),
-        "queue_delay_metrics" => text.families(Some("leveret_"), DELAYED, led_rows),
+        "queue_age_metrics" => text.families(LEVERET_PREFIX, MESSAGE_AGE, led_rows),
+        "queue_delay_metrics" => text.families(LEVERET_PREFIX, DELAYED, led_rows),
         "queue_delivery_metrics" => {
+            text.families(None, DELIVERY, led_rows.clone());
             let help = "Messages that reached neither a consumer nor another queue";
-            text.raw_family(
-                "leveret_queue_messages_discarded_total",
-                FamilyKind::Counter,
-                help,
-            );
+            text.raw_family("leveret_queue_messages_discarded_total", help);
             for (labels, row) in led_rows {
                 for (reason, count) in row.flow.discards() {
                     text.sample(&format!("{labels},reason=\"{reason}\""), count);
                 }
             }
         }
-        "queue_disk_metrics" => text.families(Some("leveret_"), DISK, led_rows),
+        "queue_disk_metrics" => text.families(LEVERET_PREFIX, DISK, led_rows),
         "queue_retention_metrics" => {
             let kept =
                 led_rows.filter(|(_, row)| row.stats.retained > 0 || row.flow.duplicates > 0);
-            text.families(Some("leveret_"), RETENTION, kept);
+            text.families(LEVERET_PREFIX, RETENTION, kept);
         }
+        "channel_queue_exchange_metrics" => text.families(None, PUBLISHED, led_rows),
         _ => {}
     }
-    if family == "queue_metrics" {
-        text.family(
-            "queue_info",
-            FamilyKind::Gauge,
-            "Queue type, and this node's role for the queue",
-        );
-        for row in rows {
-            let kind = row.kind.module();
-            let role = if row.leads_first {
-                "leader"
-            } else {
-                "follower"
-            };
-            let info_labels = format!("{},queue_type=\"{kind}\",membership=\"{role}\"", row.labels);
-            text.sample(&info_labels, 1);
-        }
+}
+
+fn write_info(text: &mut MetricsWriter, rows: &[QueueMetricsRow]) {
+    text.family(
+        "queue_info",
+        "Queue type, and this node's role for the queue",
+    );
+    for row in rows {
+        let kind = row.kind.module();
+        let role = if row.leads_first {
+            "leader"
+        } else {
+            "follower"
+        };
+        let info_labels = format!("{},queue_type=\"{kind}\",membership=\"{role}\"", row.labels);
+        text.sample(&info_labels, 1);
     }
 }

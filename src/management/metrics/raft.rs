@@ -5,7 +5,7 @@
 //! as its `queue` label, by which the Raft dashboard groups. The number of series is proportional to the node's replicas.
 
 use super::MetricsState;
-use super::text::{FamilyKind, Metric, MetricsWriter, labels};
+use super::text::{LEVERET_PREFIX, Metric, MetricsWriter, labels};
 use leveret_api_types::sets::DiskBytes;
 use leveret_base::SetId;
 use leveret_control::{Group, GroupMetrics, MemberProgress, SetHandle};
@@ -74,21 +74,20 @@ const RABBITMQ_METRICS: &[Metric<Replica, f64>] = &[
 /// Writes the Raft metrics under RabbitMQ's names. The aggregated form adds the maximum commit latency.
 pub fn write_rabbitmq_metrics(text: &mut MetricsWriter, state: &MetricsState, per_object: bool) {
     let replicas = replicas(state);
-    let label_sets = replicas.iter().map(|replica| {
+    let rows = replicas.iter().map(|replica| {
         let queue = match replica.set.as_str() {
             "0" => "topology".to_owned(),
             set => format!("set {set}"),
         };
-        labels(&[("set", &replica.set), ("vhost", ""), ("queue", &queue)])
+        let labels = labels(&[("set", &replica.set), ("vhost", ""), ("queue", &queue)]);
+        (labels, replica)
     });
-    let label_sets: Vec<String> = label_sets.collect();
-    let rows = label_sets.iter().map(String::as_str).zip(&replicas);
     text.families(None, RABBITMQ_METRICS, rows);
     if !per_object {
         let slowest = replicas.iter().map(|replica| replica.latency);
         let slowest = slowest.fold(0.0, f64::max);
         let help = "Commit latency of the slowest broker set";
-        text.family("raft_max_commit_latency_seconds", FamilyKind::Gauge, help);
+        text.family("raft_max_commit_latency_seconds", help);
         text.sample("ra_system=\"quorum_queues\"", slowest);
     }
 }
@@ -112,9 +111,6 @@ fn snapshot(replica: &Replica) -> f64 {
 fn applied(replica: &Replica) -> f64 {
     replica.metrics.applied.unwrap_or(0) as f64
 }
-
-/// The prefix of Leveret's own metrics.
-const LEVERET_PREFIX: Option<&str> = Some("leveret_");
 
 const LEVERET_METRICS: &[Metric<Replica, u64>] = &[
     ("set_leading", "1 if this node leads the broker set", |r| {
@@ -175,9 +171,9 @@ const LEVERET_METRICS: &[Metric<Replica, u64>] = &[
 /// Writes Leveret's own metrics.
 pub fn write_leveret_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     let replicas = replicas(state);
-    let label_sets = replicas.iter().map(|one| labels(&[("set", &one.set)]));
-    let label_sets: Vec<String> = label_sets.collect();
-    let rows = label_sets.iter().map(String::as_str).zip(&replicas);
+    let rows = replicas
+        .iter()
+        .map(|one| (labels(&[("set", &one.set)]), one));
     text.families(LEVERET_PREFIX, LEVERET_METRICS, rows);
     syncs(text, &replicas);
     disks(text, state);
@@ -186,12 +182,11 @@ pub fn write_leveret_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     leases(text, state);
     controller(text, state);
     let help = "Requests, responses and stream messages sent to other nodes";
-    text.raw_family(
+    text.raw_single(
         "leveret_cluster_messages_sent_total",
-        FamilyKind::Counter,
         help,
+        leveret_control::peer::messages_sent(),
     );
-    text.sample("", leveret_control::peer::messages_sent());
 }
 
 /// Writes the disk space of this node's replicas of broker sets.
@@ -214,14 +209,9 @@ fn disks(text: &mut MetricsWriter, state: &MetricsState) {
         ),
     ];
     let sets = state.node.cluster.sets();
-    let rows: Vec<_> = sets
-        .filter_map(|(set, handle)| Some((label(set), state.api.disk_usages.of(handle)?.bytes)))
-        .collect();
-    text.families(
-        LEVERET_PREFIX,
-        DISK,
-        rows.iter().map(|(labels, bytes)| (labels.as_str(), bytes)),
-    );
+    let rows = sets
+        .filter_map(|(set, handle)| Some((label(set), state.api.disk_usages.of(handle)?.bytes)));
+    text.families(LEVERET_PREFIX, DISK, rows);
 }
 
 /// Writes the histogram of the logs' group commit durations.
@@ -260,12 +250,12 @@ fn members(text: &mut MetricsWriter, state: &MetricsState) {
         labels(&[("set", &set), ("node", &node)])
     };
     let help = "Replication lag of a replica, in log entries";
-    text.raw_family("leveret_set_lag_entries", FamilyKind::Gauge, help);
+    text.raw_family("leveret_set_lag_entries", help);
     for (set, member) in members() {
         text.sample(&labels(set, member), member.behind);
     }
     let help = "Milliseconds since the leader last heard from a replica";
-    text.raw_family("leveret_set_last_contact_ms", FamilyKind::Gauge, help);
+    text.raw_family("leveret_set_last_contact_ms", help);
     for (set, member) in members() {
         if let Some(since_last_contact) = member.silent {
             text.sample(&labels(set, member), since_last_contact.as_millis());
@@ -306,8 +296,7 @@ fn pipes(text: &mut MetricsWriter, state: &MetricsState) {
         ),
     ];
     let sets = state.node.cluster.sets();
-    let sets: Vec<(String, &SetHandle)> = sets.map(|(set, handle)| (label(set), handle)).collect();
-    let rows = sets.iter().map(|(label, handle)| (label.as_str(), *handle));
+    let rows = sets.map(|(set, handle)| (label(set), handle));
     text.families(LEVERET_PREFIX, PIPES, rows);
 }
 
@@ -344,24 +333,16 @@ fn leases(text: &mut MetricsWriter, state: &MetricsState) {
         let totals = handle.with(|replica| replica.machine().totals())?;
         Some((label(set), totals))
     });
-    let totals: Vec<(String, SetTotals)> = totals.collect();
-    let rows = totals
-        .iter()
-        .map(|(label, totals)| (label.as_str(), totals));
-    text.families(LEVERET_PREFIX, TOTALS, rows);
+    text.families(LEVERET_PREFIX, TOTALS, totals);
     let help = "Dead letters, due messages of delayed exchanges and committed publishes that wait to be forwarded";
-    text.raw_family("leveret_set_messages_outgoing", FamilyKind::Gauge, help);
+    text.raw_family("leveret_set_messages_outgoing", help);
     for (set, handle) in state.node.cluster.sets() {
         if let Some(count) = handle.with(|replica| replica.machine().lists().count_outgoing()) {
             text.sample(&label(set), count);
         }
     }
     let help = "Deliveries whose visibility or consumer timeout expired, without push retries";
-    text.raw_family(
-        "leveret_set_consumer_timeouts_total",
-        FamilyKind::Counter,
-        help,
-    );
+    text.raw_family("leveret_set_consumer_timeouts_total", help);
     for (set, count) in state.consumer_timeouts.update(&state.node) {
         text.sample(&label(set), count);
     }
@@ -371,7 +352,7 @@ fn leases(text: &mut MetricsWriter, state: &MetricsState) {
 fn controller(text: &mut MetricsWriter, state: &MetricsState) {
     let cluster = &state.node.cluster;
     let help = "Queues with a partition in the broker set";
-    text.raw_family("leveret_set_queues", FamilyKind::Gauge, help);
+    text.raw_family("leveret_set_queues", help);
     let (sets, nodes, draining) = cluster.topology().read(|topology| {
         let sets = topology.members().sets();
         let sets: Vec<_> = sets
@@ -404,7 +385,6 @@ fn controller(text: &mut MetricsWriter, state: &MetricsState) {
             usize::from(cluster.topology_group().is_leader()),
         ),
     ] {
-        text.raw_family(name, FamilyKind::Gauge, help);
-        text.sample("", value);
+        text.raw_single(name, help, value);
     }
 }

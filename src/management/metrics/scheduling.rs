@@ -1,7 +1,7 @@
 //! Metrics of load-based scheduling and failover.
 
 use super::MetricsState;
-use super::text::{FamilyKind, MetricsWriter, labels};
+use super::text::{MetricsWriter, labels};
 use leveret_control::{SetCondition, SetState};
 
 /// Writes the scheduling metrics, which are the same on every endpoint that has them.
@@ -10,22 +10,21 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     let (sets, led) = (cluster.reports().set_conditions(), cluster.led_sets());
     let label = |one: &SetCondition| labels(&[("set", &one.set.to_string())]);
     let help = "Average utilisation of a broker set that this node leads; 1 is fully utilised";
-    text.raw_family("leveret_set_utilisation_ratio", FamilyKind::Gauge, help);
+    text.raw_family("leveret_set_utilisation_ratio", help);
     for one in sets.iter().filter(|one| led.contains(&one.set)) {
         if let Some(load) = one.load {
             text.sample(&label(one), load.utilisation as f64 / 100.0);
         }
     }
     let help = "1 if the controller has marked the broker set as unavailable";
-    text.raw_family("leveret_set_unavailable", FamilyKind::Gauge, help);
+    text.raw_family("leveret_set_unavailable", help);
     for one in &sets {
         text.sample(&label(one), u8::from(one.state == SetState::Unavailable));
     }
     let help = "Decisions that this node has made as the controller";
-    text.raw_family(
+    text.raw_single(
         "leveret_controller_decisions_total",
-        FamilyKind::Counter,
         help,
+        cluster.load().decisions_made(),
     );
-    text.sample("", cluster.load().decisions_made());
 }

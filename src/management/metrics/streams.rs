@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::ScrapeScope;
-use super::text::{FamilyKind, MetricsWriter, labels};
+use super::text::{MetricsWriter, labels};
 
 /// The name that selects the metric in `/metrics/detailed`.
 pub const FAMILY: &str = "stream_consumer_metrics";
@@ -19,7 +19,6 @@ pub fn write_lags(
     };
     text.family(
         "stream_consumer_max_offset_lag",
-        FamilyKind::Gauge,
         "Number of messages by which the slowest stream consumer is behind",
     );
     let Some(scope) = scope else {

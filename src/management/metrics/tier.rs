@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::MetricsState;
-use super::text::{FamilyKind, MetricsWriter};
+use super::text::MetricsWriter;
 use leveret_api_types::tier::SetTierStatus;
 
 pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
@@ -43,19 +43,14 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
             tier.cache_hits(),
         ),
     ] {
-        text.raw_family(name, FamilyKind::Counter, help);
-        text.sample("", value);
+        text.raw_single(name, help, value);
     }
-    text.raw_family(
-        "leveret_tier_get_seconds_total",
-        FamilyKind::Counter,
-        "Time spent on GET requests to the bucket",
-    );
-    text.sample("", counters.get_microseconds.load(Relaxed) as f64 / 1e6);
+    let help = "Time spent on GET requests to the bucket";
+    let seconds = counters.get_microseconds.load(Relaxed) as f64 / 1e6;
+    text.raw_single("leveret_tier_get_seconds_total", help, seconds);
     let sets = tier.status().sets;
     let mut gauge = |name, help, value: fn(&SetTierStatus) -> u64| {
-        text.raw_family(name, FamilyKind::Gauge, help);
-        text.sample("", sets.iter().map(value).sum::<u64>());
+        text.raw_single(name, help, sets.iter().map(value).sum::<u64>());
     };
     gauge(
         "leveret_tier_bytes",

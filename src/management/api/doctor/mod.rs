@@ -40,7 +40,7 @@ pub use self::findings::{FindingKind, Severity, StopObstacle};
 use self::survey::Survey;
 pub use self::trends::Trends;
 use crate::api::web::error::ApiError;
-use crate::api::{Api, ApiResponse, Context, HandlerResult};
+use crate::api::{Api, ApiResponse, Context, HandlerResult, leads};
 use leveret_api_types::doctor::{DoctorReport, OutageSummary};
 use leveret_base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
 use leveret_control::peer::control::{PeerRequest, PeerResponse};
@@ -391,7 +391,7 @@ fn growing_queues(api: &Api, threshold: Duration) -> Vec<GrowingQueue> {
         .into_iter()
         .filter_map(|(set, queue, growth)| {
             let handle = cluster.set(set)?;
-            if !handle.group().is_none_or(|group| group.is_leader()) {
+            if !leads(handle) {
                 return None;
             }
             let (title, paused) = cluster.topology().read(|topology| {
