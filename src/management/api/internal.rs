@@ -20,7 +20,7 @@ use leveret_base::Timestamp;
 use leveret_http::{ClusterServices, ShovelRefused, ShovelResult, TimeLimits};
 use leveret_queue::set::QueueStats;
 use leveret_shovel::COMPONENT;
-use leveret_topology::{QueueRecord, SettingsCommand, TopologyCommand};
+use leveret_topology::{QueueRecord, SettingsCommand};
 
 /// Returns the operations of `api` that other front ends use.
 pub fn cluster_services(api: &Arc<Api>) -> Box<dyn ClusterServices> {
@@ -112,9 +112,8 @@ async fn start_shovel(
     value: &Value,
 ) -> Result<(), ApiError> {
     let context = context(api, ApiUser::operator());
-    let topology = &context.node().cluster.topology();
     let defined = || {
-        topology.read(|topology| {
+        context.read_topology(|topology| {
             topology
                 .parameter_table()
                 .parameter(COMPONENT, vhost, name)
@@ -124,9 +123,7 @@ async fn start_shovel(
     let before = defined();
     let commands = policies::parameter_commands(COMPONENT, vhost, name, value)?;
     for command in commands {
-        context
-            .change_topology(TopologyCommand::Settings(command))
-            .await?;
+        context.change_settings(command).await?;
     }
     if before.is_some() && before == defined() {
         // Restart only an unchanged definition. A new or changed shovel starts by itself, and may already have consumed messages.
@@ -141,8 +138,7 @@ async fn start_shovel(
 
 async fn shovel_status(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Value> {
     let context = context(api, ApiUser::operator());
-    let topology = &context.node().cluster.topology();
-    topology.read(|topology| {
+    context.read_topology(|topology| {
         topology
             .parameter_table()
             .parameter(COMPONENT, vhost, name)
@@ -184,7 +180,7 @@ async fn stop_shovel(api: &Arc<Api>, vhost: &str, name: &str) {
         name: name.to_owned(),
     };
     let deleted = context(api, ApiUser::operator())
-        .change_topology(TopologyCommand::Settings(delete))
+        .change_settings(delete)
         .await;
     if deleted.is_err() {
         tracing::warn!(

@@ -88,6 +88,7 @@ use leveret_mqtt::MqttServer;
 use leveret_net::tls::TlsServer;
 use leveret_pubsub::push::PushStats;
 use leveret_shovel::Shovels;
+use leveret_topology::Topology;
 
 /// One of the node's listeners, for the overview and health checks.
 #[derive(Clone, Debug)]
@@ -183,6 +184,10 @@ impl Api {
     #[must_use]
     pub fn push_stats(&self) -> Arc<PushStats> {
         Arc::clone(&self.push_stats)
+    }
+
+    fn read_topology<T>(&self, read: impl FnOnce(&Topology) -> T) -> T {
+        self.node.topology().read(read)
     }
 
     fn listeners(&self) -> impl Iterator<Item = Listener> + use<> {

@@ -55,8 +55,7 @@ fn may_manage(context: &Context, user: &str) -> bool {
 }
 
 pub async fn list_all(context: &Context) -> HandlerResult {
-    let topology = &context.node().cluster.topology();
-    let rows: Vec<Value> = topology.read(|topology| {
+    let rows: Vec<Value> = context.read_topology(|topology| {
         let keys = topology
             .user_table()
             .keys()
@@ -74,8 +73,7 @@ pub async fn list_all(context: &Context) -> HandlerResult {
 
 /// Finds a key that the caller may manage.
 fn find_key(context: &Context, id: &str) -> Result<AccessKey, ApiError> {
-    let topology = &context.node().cluster.topology();
-    let key = topology.read(|topology| topology.user_table().key(id).cloned());
+    let key = context.read_topology(|topology| topology.user_table().key(id).cloned());
     key.filter(|key| may_manage(context, &key.user))
         .ok_or_else(ApiError::not_found)
 }
@@ -101,8 +99,7 @@ fn owner(context: &Context, body: &JsonBody) -> Result<(String, String, String),
         return Err(ApiError::bad_request(reason));
     }
     check_protected(context, &user)?;
-    let topology = &context.node().cluster.topology();
-    match topology.read(|topology| topology.user_table().user(&user).is_some()) {
+    match context.read_topology(|topology| topology.user_table().user(&user).is_some()) {
         true => Ok((user, vhost, note)),
         false => Err(ApiError::bad_request(format!("no such user: '{user}'"))),
     }
@@ -220,8 +217,7 @@ pub async fn import(context: &Context, id: &str) -> HandlerResult {
     check_key_secret(&secret)
         .map_err(|expected| ApiError::bad_request(format!("the secret must be {expected}")))?;
     let owner = owner(context, &body)?;
-    let topology = &context.node().cluster.topology();
-    let existed = topology.read(|topology| topology.user_table().key(id).is_some());
+    let existed = context.read_topology(|topology| topology.user_table().key(id).is_some());
     store_key(context, id, &secret, owner).await?;
     put_response(existed)
 }

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 use super::users;
 use crate::api::web::error::ApiError;
 use crate::api::{ApiResponse, Context, HandlerResult};
-use leveret_topology::{LimitKind, SettingsCommand, TopologyCommand, VhostSettings};
+use leveret_topology::{LimitKind, SettingsCommand, VhostSettings};
 
 pub async fn set_vhost_limit(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     change_vhost_limit(context, vhost, name, true).await
@@ -34,9 +34,7 @@ async fn change_vhost_limit(
         limit,
         value: if set { value(context)? } else { None },
     };
-    context
-        .change_topology(TopologyCommand::Settings(command))
-        .await?;
+    context.change_settings(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -49,8 +47,7 @@ pub async fn clear_user_limit(context: &Context, user: &str, name: &str) -> Hand
 }
 
 async fn change_user_limit(context: &Context, user: &str, name: &str, set: bool) -> HandlerResult {
-    let topology = &context.node().cluster.topology();
-    if topology.read(|topology| topology.user_table().user(user).is_none()) {
+    if context.read_topology(|topology| topology.user_table().user(user).is_none()) {
         return Err(ApiError::not_found());
     }
     let limit = match name {
@@ -63,9 +60,7 @@ async fn change_user_limit(context: &Context, user: &str, name: &str, set: bool)
         limit,
         value: if set { value(context)? } else { None },
     };
-    context
-        .change_topology(TopologyCommand::Settings(command))
-        .await?;
+    context.change_settings(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -95,8 +90,7 @@ pub fn vhost_limits(settings: &VhostSettings) -> Map<String, Value> {
 
 pub async fn list_vhost_limits(context: &Context) -> HandlerResult {
     let wanted = context.vhost();
-    let topology = &context.node().cluster.topology();
-    let rows: Vec<(String, Map<String, Value>)> = topology.read(|topology| {
+    let rows: Vec<(String, Map<String, Value>)> = context.read_topology(|topology| {
         let names = topology.vhost_table().names();
         let names = names.filter(|name| wanted.is_none_or(|wanted| wanted == *name));
         let limits = names.filter_map(|name| {
@@ -128,12 +122,12 @@ fn user_limit_rows(context: &Context, wanted: Option<&str>) -> HandlerResult {
     if !is_self && !context.caller.is_administrator() {
         return Err(ApiError::not_authorised("Not administrator user"));
     }
-    let topology = &context.node().cluster.topology();
-    let exists = |user| topology.read(|topology| topology.user_table().user(user).is_some());
+    let exists =
+        |user| context.read_topology(|topology| topology.user_table().user(user).is_some());
     if !wanted.is_none_or(exists) {
         return Err(ApiError::not_found());
     }
-    let rows = topology.read(|topology| {
+    let rows = context.read_topology(|topology| {
         let users = topology.user_table().users();
         let users = users.filter(|user| wanted.is_none_or(|wanted| wanted == user.name));
         let limits = users.map(|user| json!({"user": user.name, "value": users::limits(user)}));

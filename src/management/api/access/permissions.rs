@@ -98,9 +98,7 @@ pub async fn write_topic(context: &Context, vhost: &str, user: &str) -> HandlerR
     let body = context.request.object()?;
     check_user_and_vhost(context, user, vhost)?;
     let command = parse_topic(user, vhost, &body)?;
-    context
-        .change_topology(TopologyCommand::Settings(command))
-        .await?;
+    context.change_settings(command).await?;
     put_response(existed)
 }
 
@@ -134,9 +132,7 @@ async fn clear_topics(
         vhost: vhost.to_owned(),
         exchange: exchange.map(str::to_owned),
     };
-    context
-        .change_topology(TopologyCommand::Settings(clear))
-        .await?;
+    context.change_settings(clear).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -148,8 +144,7 @@ fn has_topic_permissions(user: &User, vhost: &str, exchange: Option<&str>) -> bo
 }
 
 fn user_matches(context: &Context, user: &str, predicate: impl Fn(&User) -> bool) -> bool {
-    let topology = &context.node().cluster.topology();
-    topology.read(|topology| topology.user_table().user(user).is_some_and(predicate))
+    context.read_topology(|topology| topology.user_table().user(user).is_some_and(predicate))
 }
 
 fn has_user(context: &Context, user: &str) -> bool {
@@ -192,7 +187,7 @@ fn list(context: &Context, wanted: impl Fn(&str, &str) -> bool) -> Vec<Value> {
         }
         rows
     };
-    context.node().cluster.topology().read(collect)
+    context.read_topology(collect)
 }
 
 fn topic_list(context: &Context, wanted: impl Fn(&str, &str) -> bool) -> Vec<Value> {
@@ -205,7 +200,7 @@ fn topic_list(context: &Context, wanted: impl Fn(&str, &str) -> bool) -> Vec<Val
         }
         rows
     };
-    context.node().cluster.topology().read(collect)
+    context.read_topology(collect)
 }
 
 fn check_user_and_vhost(context: &Context, user: &str, vhost: &str) -> Result<(), ApiError> {

@@ -23,14 +23,12 @@ pub async fn without_permissions(context: &Context) -> HandlerResult {
 }
 
 pub async fn get(context: &Context, name: &str) -> HandlerResult {
-    let topology = &context.node().cluster.topology();
-    let row = topology.read(|topology| topology.user_table().user(name).map(row));
+    let row = context.read_topology(|topology| topology.user_table().user(name).map(row));
     context.object_response(row.ok_or_else(ApiError::not_found)?)
 }
 
 fn list_matching(context: &Context, wanted: impl Fn(&User) -> bool) -> HandlerResult {
-    let topology = &context.node().cluster.topology();
-    let users: Vec<Value> = topology.read(|topology| {
+    let users: Vec<Value> = context.read_topology(|topology| {
         let users = topology.user_table().users().filter(|user| wanted(user));
         users.map(row).collect()
     });
@@ -129,15 +127,10 @@ pub async fn write(context: &Context, name: &str) -> HandlerResult {
     let body = context.request.object()?;
     let command = command(&context.api.options.passwords, name, &body)?;
     let limits = limit_commands(name, &body)?;
-    let topology = &context.node().cluster.topology();
-    let existed = topology.read(|topology| topology.user_table().user(name).is_some());
-    context
-        .change_topology(TopologyCommand::Settings(command))
-        .await?;
+    let existed = context.read_topology(|topology| topology.user_table().user(name).is_some());
+    context.change_settings(command).await?;
     for limit in limits {
-        context
-            .change_topology(TopologyCommand::Settings(limit))
-            .await?;
+        context.change_settings(limit).await?;
     }
     if let Some(Value::Object(permissions)) = body.get("permissions").filter(|_| !existed) {
         for (vhost, granted) in permissions {
@@ -174,8 +167,7 @@ pub fn limit_commands(name: &str, body: &JsonBody) -> Result<Vec<SettingsCommand
 
 /// Refuses changes to a protected user, except through the control socket.
 pub fn check_protected(context: &Context, name: &str) -> Result<(), ApiError> {
-    let topology = &context.node().cluster.topology();
-    let protected = topology.read(|topology| {
+    let protected = context.read_topology(|topology| {
         let user = topology.user_table().user(name);
         user.is_some_and(|user| user.has_tag("protected"))
     });
@@ -187,8 +179,7 @@ pub fn check_protected(context: &Context, name: &str) -> Result<(), ApiError> {
 
 pub async fn delete(context: &Context, name: &str) -> HandlerResult {
     check_protected(context, name)?;
-    let topology = &context.node().cluster.topology();
-    if topology.read(|topology| topology.user_table().user(name).is_none()) {
+    if context.read_topology(|topology| topology.user_table().user(name).is_none()) {
         return Err(ApiError::not_found());
     }
     let name = name.to_owned();

@@ -26,8 +26,7 @@ const QUEUE_TYPES: [&str; 3] = ["classic", "quorum", "stream"];
 pub const PROTECTED: &str = "protected_from_deletion";
 
 pub async fn get(context: &Context, name: &str) -> HandlerResult {
-    let topology = &context.node().cluster.topology();
-    let known = topology.read(|topology| topology.vhost_table().settings(name).cloned());
+    let known = context.read_topology(|topology| topology.vhost_table().settings(name).cloned());
     let settings = known.ok_or_else(ApiError::not_found)?;
     let stats = cluster_stats(context, Some(name)).await;
     context.object_response(row(name, &settings, &stats, &node_states(context)))
@@ -54,9 +53,7 @@ async fn set_protected(context: &Context, name: &str, protected: bool) -> Handle
         tracing: None,
         protected: Some(protected),
     };
-    context
-        .change_topology(TopologyCommand::Settings(command))
-        .await?;
+    context.change_settings(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -73,8 +70,7 @@ pub async fn start(context: &Context, name: &str, node: &str) -> HandlerResult {
 }
 
 pub async fn list_all(context: &Context) -> HandlerResult {
-    let topology = &context.node().cluster.topology();
-    let known: Vec<(String, VhostSettings)> = topology.read(|topology| {
+    let known: Vec<(String, VhostSettings)> = context.read_topology(|topology| {
         let names = topology.vhost_table().names();
         let settings = |name: &str| {
             topology
@@ -204,7 +200,7 @@ pub fn local_objects(api: &Api, vhosts: &BTreeSet<String>) -> Value {
             .flatten()
             .filter(|(_, stats, _)| stats.consumers > 0)
         {
-            let is_counted = api.node.topology().read(|topology| {
+            let is_counted = api.read_topology(|topology| {
                 topology
                     .queue_by_id(queue)
                     .is_some_and(|record| record.set() == set && vhosts.contains(&*record.vhost))
@@ -218,7 +214,7 @@ pub fn local_objects(api: &Api, vhosts: &BTreeSet<String>) -> Value {
 /// Returns this node's statistics for one virtual host or all: the messages in the queues that it leads, and its connections' traffic.
 pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Value {
     let wanted = |name: &str| vhost.is_none_or(|vhost| vhost == name);
-    let names: Vec<Arc<str>> = api.node.cluster.topology().read(|topology| {
+    let names: Vec<Arc<str>> = api.read_topology(|topology| {
         let names = topology.vhost_table().names().filter(|name| wanted(name));
         names.map(Arc::from).collect()
     });
@@ -306,8 +302,7 @@ pub async fn write(context: &Context, name: &str) -> HandlerResult {
     if let Some(account) = &account {
         queue_settings::check_account(context, account)?;
     }
-    let topology = context.node().topology();
-    topology.read(|topology| check_vhost_limit(&context.api.options, topology, name))?;
+    context.read_topology(|topology| check_vhost_limit(&context.api.options, topology, name))?;
     let command = SettingsCommand::PutVhost {
         name: name.to_owned(),
         description: body.text("description")?,
@@ -319,9 +314,7 @@ pub async fn write(context: &Context, name: &str) -> HandlerResult {
         tracing,
         protected,
     };
-    context
-        .change_topology(TopologyCommand::Settings(command))
-        .await?;
+    context.change_settings(command).await?;
     if let Some(account) = account {
         context.change_topology(account).await?;
     }
@@ -370,8 +363,8 @@ async fn grant_full_permissions(context: &Context, name: &str) -> Result<(), Api
 }
 
 pub async fn delete(context: &Context, name: &str) -> HandlerResult {
-    let topology = &context.node().cluster.topology();
-    let known = topology.read(|topology: &Topology| topology.vhost_table().settings(name).cloned());
+    let known =
+        context.read_topology(|topology: &Topology| topology.vhost_table().settings(name).cloned());
     let settings = known.ok_or_else(ApiError::not_found)?;
     if settings.protected {
         let reason = format!(

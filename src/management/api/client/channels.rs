@@ -142,8 +142,7 @@ fn row(
 }
 
 fn record(api: &Api, id: QueueId) -> Option<QueueRecord> {
-    let topology = api.node.cluster.topology();
-    topology.read(|topology| topology.queue_by_id(id).cloned())
+    api.read_topology(|topology| topology.queue_by_id(id).cloned())
 }
 
 /// Returns the queue's single active consumer, if it has one and this node has a replica.

@@ -11,9 +11,7 @@ use leveret_mqtt::{MqttServer, RetainedView, SessionView};
 fn visible_vhosts(context: &Context) -> Vec<String> {
     let only = context.vhost_filter();
     let mut vhosts: Vec<String> = context
-        .node()
-        .topology()
-        .read(|topology| topology.vhost_table().names().map(str::to_owned).collect());
+        .read_topology(|topology| topology.vhost_table().names().map(str::to_owned).collect());
     vhosts.retain(|vhost| {
         only.as_ref().is_none_or(|only| only == vhost) && context.can_see_objects_in(vhost)
     });

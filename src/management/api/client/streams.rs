@@ -81,7 +81,7 @@ pub async fn highest_lags(api: &Api) -> BTreeMap<(String, String), u64> {
 }
 
 async fn end_of_stream(api: &Api, vhost: &str, name: &str) -> Option<u64> {
-    let (set, id) = api.node.topology().read(|topology| {
+    let (set, id) = api.read_topology(|topology| {
         topology
             .queue(vhost, name)
             .map(|stream| (stream.set(), stream.id))
@@ -206,10 +206,7 @@ pub async fn consumers(context: &Context) -> HandlerResult {
 }
 
 fn find_stream(context: &Context, vhost: &str, name: &str) -> Result<QueueRecord, ApiError> {
-    let found = context
-        .node()
-        .topology()
-        .read(|topology| topology.queue(vhost, name).cloned());
+    let found = context.read_topology(|topology| topology.queue(vhost, name).cloned());
     found
         .filter(|record| record.kind == QueueKind::Stream)
         .ok_or_else(ApiError::not_found)
@@ -329,11 +326,7 @@ pub async fn put_super_stream(context: &Context, vhost: &str, name: &str) -> Han
             "a super stream needs a valid name, and 1 to 1,000 partitions with distinct keys",
         ));
     }
-    if context
-        .node()
-        .topology()
-        .read(|topology| wanted.exists_partly(topology, vhost))
-    {
+    if context.read_topology(|topology| wanted.exists_partly(topology, vhost)) {
         return Err(ApiError::bad_request(format!(
             "the super stream '{name}', or one of its partitions, already exists"
         )));
@@ -354,9 +347,7 @@ pub async fn put_super_stream(context: &Context, vhost: &str, name: &str) -> Han
 /// `DELETE stream/super-streams/VHOST/NAME`
 pub async fn delete_super_stream(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     let found = context
-        .node()
-        .topology()
-        .read(|topology| SuperStream::find(topology, vhost, name))
+        .read_topology(|topology| SuperStream::find(topology, vhost, name))
         .ok_or_else(ApiError::not_found)?;
     for (partition, _) in &found.partitions {
         find_stream(context, vhost, partition).map_err(|_| {

@@ -103,9 +103,7 @@ pub fn configuration_findings(api: &Api) -> Vec<Finding> {
 /// Returns the findings that follow from the topology.
 pub fn setting_findings(api: &Api) -> Vec<Finding> {
     let warnings = api
-        .node
-        .topology()
-        .read(no_effect::all_warnings)
+        .read_topology(no_effect::all_warnings)
         .into_iter()
         .take(FINDINGS_PER_KIND_MAX);
     let finding = |problem| {
@@ -118,7 +116,7 @@ pub fn setting_findings(api: &Api) -> Vec<Finding> {
         .with_action("Correct the setting, or remove it")
     };
     let mut findings: Vec<_> = warnings.map(finding).collect();
-    api.node.topology().read(|topology| {
+    api.read_topology(|topology| {
         let of_exchanges = topology
             .vhost_table()
             .exchanges()

@@ -361,10 +361,9 @@ async fn stuck_channels(api: &Api, threshold: Duration) -> Vec<StuckChannel> {
             let mut channels = described.channels.iter();
             let channel = channels.find(|channel| channel.state.number == number);
             let consumers = channel.into_iter().flat_map(|channel| &channel.consumers);
-            let topology = api.node.cluster.topology();
             let consumers = consumers.take(FINDINGS_PER_KIND_MAX).map(|one| {
                 let title =
-                    topology.read(|topology| Some(topology.queue_by_id(one.queue)?.title()));
+                    api.read_topology(|topology| Some(topology.queue_by_id(one.queue)?.title()));
                 format!("{} on {}", one.tag, title.unwrap_or_default())
             });
             Some(StuckChannel {

@@ -23,7 +23,7 @@ pub async fn list_all(context: &Context) -> HandlerResult {
         .filter(|row| listed.insert(row["id"].to_string()))
         .cloned()
         .collect();
-    let defined = context.node().topology().read(defined_links);
+    let defined = context.read_topology(defined_links);
     let starting = defined
         .values()
         .map(|link| row(&context.api, &LinkView::starting(link)));

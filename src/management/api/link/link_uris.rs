@@ -41,7 +41,7 @@ pub fn hide_passwords(context: &Context, link: &mut Value) {
 
 /// Restores the passwords of an upstream that a client has read from a list and writes back.
 pub fn unmask_uris(context: &Context, vhost: &str, name: &str, upstream: &mut Value) {
-    let stored = context.node().topology().read(|topology| {
+    let stored = context.read_topology(|topology| {
         topology
             .parameter_table()
             .parameter(UPSTREAMS, vhost, name)

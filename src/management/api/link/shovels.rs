@@ -13,12 +13,11 @@ use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use leveret_api_types::shovels::{EndedShovel, RunningShovel, ShovelRow, ShovelRowState};
 use leveret_base::{Clock, Timestamp, WallClock, date_and_time};
 use leveret_shovel::{COMPONENT, FinishedShovel, ShovelState, ShovelView};
-use leveret_topology::{ParameterKey, SettingsCommand, TopologyCommand};
+use leveret_topology::{ParameterKey, SettingsCommand};
 
 /// Returns a shovel's definition rather than its status, as RabbitMQ does.
 pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    let topology = &context.node().cluster.topology();
-    let value = topology.read(|topology| {
+    let value = context.read_topology(|topology| {
         let value = topology.parameter_table().parameter(COMPONENT, vhost, name);
         value.map(crate::api::web::json::from_amqp)
     });
@@ -39,9 +38,7 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult
         vhost: vhost.to_owned(),
         name: name.to_owned(),
     };
-    context
-        .change_topology(TopologyCommand::Settings(delete))
-        .await?;
+    context.change_settings(delete).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -123,9 +120,7 @@ pub async fn start_copy(
         return Err(ApiError::bad_request(reason));
     }
     for command in commands {
-        context
-            .change_topology(TopologyCommand::Settings(command))
-            .await?;
+        context.change_settings(command).await?;
     }
     Ok(name)
 }
@@ -140,8 +135,7 @@ async fn is_terminated(context: &Context, vhost: &str, name: &str) -> bool {
 }
 
 fn defined(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
-    let topology = &context.node().cluster.topology();
-    let defined = topology.read(|topology| {
+    let defined = context.read_topology(|topology| {
         topology
             .parameter_table()
             .parameter(COMPONENT, vhost, name)
@@ -173,7 +167,7 @@ fn starting_rows(api: &Api, running: &[Value]) -> Vec<Value> {
         .iter()
         .map(|row| (row["vhost"].as_str(), row["name"].as_str()))
         .collect();
-    api.node.topology().read(|topology| {
+    api.read_topology(|topology| {
         let waiting = topology
             .parameter_table()
             .parameters_of(COMPONENT)

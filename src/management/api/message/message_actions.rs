@@ -69,8 +69,7 @@ fn parse_action(context: &Context, vhost: &str, body: &JsonBody) -> Result<PickA
     };
     let exchange = body.text("exchange")?.unwrap_or_default();
     let exchange = name_from_path(&exchange);
-    let topology = &context.node().cluster.topology();
-    if topology.read(|topology| topology.exchange(vhost, exchange).is_none()) {
+    if context.read_topology(|topology| topology.exchange(vhost, exchange).is_none()) {
         return Err(ApiError::missing("exchange_not_found"));
     }
     let routing_key = body.text("routing_key")?.unwrap_or_default();

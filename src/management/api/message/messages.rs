@@ -22,8 +22,7 @@ const RENDERED_PROPERTY_BYTES_MAX: usize = 256 * 1024;
 
 pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> HandlerResult {
     let exchange = name_from_path(exchange);
-    let topology = &context.node().cluster.topology();
-    if topology.read(|topology| topology.exchange(vhost, exchange).is_none()) {
+    if context.read_topology(|topology| topology.exchange(vhost, exchange).is_none()) {
         return Err(ApiError::missing("exchange_not_found"));
     }
     let body = context.request.object()?;

@@ -192,7 +192,7 @@ fn may_read(context: &Context, vhost: &str, event: &Value) -> bool {
             event["exchange"].as_str().unwrap_or_default(),
         ));
     }
-    context.node().topology().read(|topology| {
+    context.read_topology(|topology| {
         let access = topology.access(&context.caller.principal);
         resources.into_iter().any(|resource| {
             access

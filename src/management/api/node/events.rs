@@ -207,7 +207,7 @@ fn policies(api: &Api) -> BTreeMap<PolicyKey, String> {
         (PolicyScope::User, "policy"),
         (PolicyScope::Operator, "operator policy"),
     ];
-    api.node.cluster.topology().read(|topology| {
+    api.read_topology(|topology| {
         let all = scopes.into_iter().flat_map(|(scope, title)| {
             topology.vhost_table().policies(scope).map(move |policy| {
                 let key = (title, policy.vhost.clone(), policy.name.clone());

@@ -409,8 +409,7 @@ fn queues_in(
     sets: &[SetId],
     wanted: impl Fn(&QueueRecord) -> bool,
 ) -> Vec<Value> {
-    let topology = &context.node().cluster.topology();
-    topology.read(|topology| {
+    context.read_topology(|topology| {
         let queues = topology.listed_queues();
         let queues = queues.filter(|queue| sets.iter().any(|set| queue.has_part_in(*set)));
         queues

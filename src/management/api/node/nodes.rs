@@ -67,9 +67,8 @@ const LEGACY_IO_METRICS: &[&str] = &[
 ];
 
 pub async fn list_all(context: &Context) -> HandlerResult {
-    let topology = &context.node().cluster.topology();
     let records: Vec<NodeRecord> =
-        topology.read(|topology| topology.members().nodes().cloned().collect());
+        context.read_topology(|topology| topology.members().nodes().cloned().collect());
     let memory = context.request.is_set("memory");
     let rows = rows(context, &records, memory).await;
     context.list_response(rows.iter().map(|row| json!(row)).collect())
@@ -97,8 +96,7 @@ pub async fn get_ets_memory(context: &Context, name: &str) -> HandlerResult {
 }
 
 async fn row_by_name(context: &Context, name: &str, memory: bool) -> Result<NodeRow, ApiError> {
-    let topology = &context.node().cluster.topology();
-    let record = topology.read(|topology| {
+    let record = context.read_topology(|topology| {
         let mut nodes = topology.members().nodes();
         nodes.find(|record| record.name == name).cloned()
     });
@@ -123,8 +121,7 @@ async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<No
         true => Vec::new(),
         false => peers::query_others(context, &request, Some(&others)).await,
     };
-    let topology = &context.node().cluster.topology();
-    let layout = topology.read(|topology| topology.members().layout().clone());
+    let layout = context.read_topology(|topology| topology.members().layout().clone());
     let row = |record: &NodeRecord| {
         let details = match record.id == local_id {
             true => Some(self::local_row(&context.api, memory, context.ranges)),

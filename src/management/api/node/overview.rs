@@ -17,7 +17,7 @@ use crate::api::web::error::ApiError;
 use crate::api::{Api, ApiResponse, Context, HandlerResult, Listener};
 use leveret_amqp::{AMQPValue, LongString};
 use leveret_base::ClusterLevel;
-use leveret_topology::{ParameterTable, SettingsCommand, Topology, TopologyCommand, hash_password};
+use leveret_topology::{ParameterTable, SettingsCommand, Topology, hash_password};
 
 /// RabbitMQ feature flags that tools check for. All are reported as enabled and required.
 const FEATURES: [&str; 17] = [
@@ -120,9 +120,7 @@ pub async fn rename(context: &Context) -> HandlerResult {
         name: ParameterTable::CLUSTER_NAME.to_owned(),
         value: AMQPValue::LongString(LongString::from(name)),
     };
-    context
-        .change_topology(TopologyCommand::Settings(set))
-        .await?;
+    context.change_settings(set).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -251,8 +249,7 @@ fn level_name(level: ClusterLevel) -> String {
 }
 
 fn features(context: &Context) -> Vec<Value> {
-    let topology = &context.node().cluster.topology();
-    let enabled_level = topology.read(Topology::level);
+    let enabled_level = context.read_topology(Topology::level);
     let flag = |name: &str, stability: &str| {
         json!({
             "name": name,
@@ -295,8 +292,7 @@ fn deprecated() -> Vec<Value> {
 
 /// Returns the deprecated features in use. Only transient non-exclusive queues are detected.
 fn used_deprecated_features(context: &Context) -> Vec<Value> {
-    let topology = &context.node().cluster.topology();
-    let transient = topology.read(|topology| {
+    let transient = context.read_topology(|topology| {
         let mut queues = topology.queues();
         queues.any(|queue| !queue.durable && queue.exclusive.is_none())
     });

@@ -272,8 +272,7 @@ pub fn requested_node(context: &Context) -> Result<NodeId, ApiError> {
 /// # Errors
 /// 404 if no node has that name.
 pub fn node_named(context: &Context, name: &str) -> Result<NodeId, ApiError> {
-    let topology = &context.node().cluster.topology();
-    let node = topology.read(|topology| {
+    let node = context.read_topology(|topology| {
         let mut nodes = topology.members().nodes();
         nodes.find(|node| node.name == name).map(|node| node.id)
     });

@@ -66,7 +66,7 @@ async fn report(context: &Context, request: TierRequest) -> HandlerResult {
                 .flat_map(|node| &node.sets)
                 .all(|set| set.set != *id)
     };
-    let (recalling, unknown_sets) = context.node().topology().read(|topology| {
+    let (recalling, unknown_sets) = context.read_topology(|topology| {
         let sets = topology.members().sets().map(|set| set.id.0);
         (
             topology

@@ -17,7 +17,7 @@ pub async fn resume(context: &Context, vhost: &str, name: &str) -> HandlerResult
 
 async fn change(context: &Context, vhost: &str, name: &str, paused: bool) -> HandlerResult {
     let user = &context.caller.principal;
-    let queue = context.node().topology().read(|topology| {
+    let queue = context.read_topology(|topology| {
         let record = topology
             .queue(vhost, name)
             .ok_or_else(ApiError::not_found)?;

@@ -107,8 +107,7 @@ pub fn check_account(context: &Context, command: &TopologyCommand) -> Result<(),
     let TopologyCommand::SetAccount { vhost, account } = command else {
         return Ok(());
     };
-    let topology = &context.node().cluster.topology();
-    let other = topology.read(|topology| {
+    let other = context.read_topology(|topology| {
         let owner = topology.vhost_table().of_account(*account);
         owner.filter(|owner| owner != vhost).map(str::to_owned)
     });

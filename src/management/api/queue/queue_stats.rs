@@ -153,7 +153,7 @@ pub async fn collect(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSu
     );
     for (summary, queue) in all.iter_mut().zip(queues) {
         while summary.in_transit
-            && let Some(present) = context.node().cluster.topology().read(|topology| {
+            && let Some(present) = context.read_topology(|topology| {
                 topology
                     .queue_by_id(queue.id)
                     .map(QueueLocation::from_record)
@@ -178,13 +178,13 @@ async fn collect_once(context: &Context, queues: &[QueueLocation]) -> Vec<QueueS
     let api = &context.api;
     let mut all = vec![QueueSummary::default(); queues.len()];
     let mut by_set: BTreeMap<SetId, Vec<usize>> = BTreeMap::new();
-    let topology = api.node.cluster.topology();
-    let unavailable = topology.read(|topology| topology.scheduling().unavailable_sets().clone());
+    let unavailable =
+        api.read_topology(|topology| topology.scheduling().unavailable_sets().clone());
     for (at, queue) in queues.iter().enumerate() {
         for set in &queue.sets {
             if unavailable.contains(set) {
                 all[at].partial = true;
-                if topology.read(|topology| topology.skips_part(queue.id, *set)) {
+                if api.read_topology(|topology| topology.skips_part(queue.id, *set)) {
                     continue;
                 }
             }
@@ -326,11 +326,7 @@ pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Valu
         let (queue, set) = (QueueId(queue), SetId(set));
         let ((stats, flow, capacity, disk, head_timestamp), in_transit) =
             read_local(api, set, &[queue])?.pop()?;
-        let partitioned = api
-            .node
-            .cluster
-            .topology()
-            .read(|all| all.queue_table().has_parts(queue));
+        let partitioned = api.read_topology(|all| all.queue_table().has_parts(queue));
         let object = if partitioned {
             SampledObject::Part(queue, set)
         } else {

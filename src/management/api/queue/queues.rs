@@ -64,8 +64,7 @@ pub async fn post_action(context: &Context, vhost: &str, name: &str) -> HandlerR
 }
 
 fn record(context: &Context, vhost: &str, name: &str) -> Option<QueueRecord> {
-    let topology = &context.node().cluster.topology();
-    topology.read(|topology| topology.queue(vhost, name).cloned())
+    context.read_topology(|topology| topology.queue(vhost, name).cloned())
 }
 
 fn check_exists(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
@@ -93,9 +92,8 @@ fn asks_for_holding_queues(context: &Context) -> bool {
 
 pub async fn list_all(context: &Context) -> HandlerResult {
     let wanted = context.vhost_filter();
-    let topology = &context.node().cluster.topology();
     let shows_holding_queues = asks_for_holding_queues(context);
-    let mut queues: Vec<QueueKey> = topology.read(|topology| {
+    let mut queues: Vec<QueueKey> = context.read_topology(|topology| {
         let queues = topology
             .listed_queues()
             .filter(|queue| shows_holding_queues || !queue.is_delayed_queue());
@@ -244,8 +242,7 @@ impl DetailLevel {
 }
 
 fn locate_queues(context: &Context, queues: impl Iterator<Item = QueueId>) -> Vec<QueueLocation> {
-    let topology = &context.node().cluster.topology();
-    topology.read(|topology| {
+    context.read_topology(|topology| {
         queues
             .map(|id| match topology.queue_by_id(id) {
                 Some(record) => QueueLocation::from_record(record),
@@ -261,8 +258,7 @@ fn locate_queues(context: &Context, queues: impl Iterator<Item = QueueId>) -> Ve
 
 /// Renders these queues. Queues that have since been deleted are omitted.
 async fn render_rows(context: &Context, detail: &DetailLevel, queues: &[QueueId]) -> Vec<QueueRow> {
-    let topology = &context.node().cluster.topology();
-    let records: Vec<QueueRecord> = topology.read(|topology| {
+    let records: Vec<QueueRecord> = context.read_topology(|topology| {
         let records = queues.iter().filter_map(|id| topology.queue_by_id(*id));
         records.cloned().collect()
     });
@@ -361,8 +357,7 @@ impl Placements {
 
 /// Node names by id.
 pub fn node_names(api: &Api) -> Vec<(NodeId, String)> {
-    let topology = api.node.cluster.topology();
-    topology.read(|topology| {
+    api.read_topology(|topology| {
         let nodes = topology.members().nodes();
         nodes.map(|node| (node.id, node.name.clone())).collect()
     })

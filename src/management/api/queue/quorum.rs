@@ -9,8 +9,7 @@ use crate::api::{Context, HandlerResult};
 use leveret_topology::QueueRecord;
 
 pub async fn status(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
-    let topology = &context.node().cluster.topology();
-    let record = topology.read(|topology| topology.queue(vhost, queue).cloned());
+    let record = context.read_topology(|topology| topology.queue(vhost, queue).cloned());
     let record = record.ok_or_else(ApiError::not_found)?;
     context.list_response(rows(context, &record))
 }

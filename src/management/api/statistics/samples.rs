@@ -274,8 +274,7 @@ impl Samples {
         }
         state.finish_tick(at);
         drop(state);
-        let topology = api.node.cluster.topology();
-        topology.read(|topology| {
+        api.read_topology(|topology| {
             api.node.meters.prune(
                 |vhost| topology.has_vhost(vhost),
                 |vhost, name| topology.exchange(vhost, name).is_some(),
@@ -312,7 +311,7 @@ impl Samples {
             scan.set(set, handle);
             for batch in handle.queue_stats() {
                 scan.queues((set, handle), &batch, is_leader);
-                let partitioned: Vec<bool> = api.node.cluster.topology().read(|topology| {
+                let partitioned: Vec<bool> = api.read_topology(|topology| {
                     for (queue, stats, _) in &batch {
                         if let Some(record) = topology.queue_by_id(*queue) {
                             let sets = lengths.entry(Arc::clone(&record.vhost)).or_default();
@@ -503,7 +502,7 @@ pub fn lengths_by_vhost(api: &Api, vhost: Option<&str>) -> HashMap<Arc<str>, [u6
     let mut lengths: HashMap<Arc<str>, [u64; 3]> = HashMap::default();
     for (_, handle) in api.node.cluster.sets().filter(|(_, handle)| leads(handle)) {
         for batch in handle.queue_stats() {
-            api.node.cluster.topology().read(|topology| {
+            api.read_topology(|topology| {
                 for (queue, stats, _) in &batch {
                     let record = topology.queue_by_id(*queue);
                     if let Some(record) = record

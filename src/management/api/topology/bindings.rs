@@ -86,8 +86,7 @@ fn row(binding: &BindingRef<'_>) -> Value {
 }
 
 fn rows(context: &Context, keep: impl Fn(&BindingRef<'_>) -> bool) -> Vec<Value> {
-    let topology = &context.node().cluster.topology();
-    topology.read(|topology| {
+    context.read_topology(|topology| {
         let bindings = topology.bindings().all().filter(|binding| keep(binding));
         bindings.map(|binding| row(&binding)).collect()
     })
@@ -95,8 +94,7 @@ fn rows(context: &Context, keep: impl Fn(&BindingRef<'_>) -> bool) -> Vec<Value>
 
 /// Checks that the vhost exists. RabbitMQ checks nothing else, so a missing queue or exchange simply has no bindings.
 fn require_vhost(context: &Context, vhost: &str) -> Result<(), ApiError> {
-    let topology = &context.node().cluster.topology();
-    match topology.read(|topology| topology.vhost_table().settings(vhost).is_some()) {
+    match context.read_topology(|topology| topology.vhost_table().settings(vhost).is_some()) {
         true => Ok(()),
         false => Err(ApiError::not_found()),
     }
@@ -167,8 +165,7 @@ pub async fn bind(
     destination: &str,
 ) -> HandlerResult {
     let endpoints = BindingEndpoints::from_path(vhost, source, kind, destination)?;
-    let topology = &context.node().cluster.topology();
-    topology.read(|topology| endpoints.check_existence(topology))?;
+    context.read_topology(|topology| endpoints.check_existence(topology))?;
     endpoints.create_binding(context).await
 }
 
@@ -265,8 +262,7 @@ impl<'a> BindingEndpoints<'a> {
 
     /// Returns the routing key, arguments and row of the binding with this properties key.
     fn find(&self, context: &Context, key: &str) -> Result<(String, FieldTable, Value), ApiError> {
-        let topology = &context.node().cluster.topology();
-        let found = topology.read(|topology| {
+        let found = context.read_topology(|topology| {
             let mut bindings = topology
                 .bindings()
                 .all()

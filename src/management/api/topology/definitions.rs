@@ -13,9 +13,8 @@ use leveret_topology::{PolicyScope, QueueRecord, Topology};
 
 pub async fn export(context: &Context) -> HandlerResult {
     let vhost = context.vhost();
-    let topology = &context.node().cluster.topology();
     let names = &context.api.names;
-    let mut document = topology.read(|topology| match vhost {
+    let mut document = context.read_topology(|topology| match vhost {
         None => cluster_definitions(topology, &names.cluster_id),
         Some(vhost) => vhost_definitions(topology, vhost),
     });

@@ -25,9 +25,8 @@ pub fn name_from_path(segment: &str) -> &str {
 }
 
 pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    let topology = &context.node().cluster.topology();
     let name = name_from_path(name);
-    let known = topology.read(|topology| topology.exchange(vhost, name).cloned());
+    let known = context.read_topology(|topology| topology.exchange(vhost, name).cloned());
     let exchange = known.ok_or_else(ApiError::not_found)?;
     let mut rows = render_rows(context, &[exchange]).await;
     let mut row = rows.pop().ok_or_else(ApiError::not_found)?;
@@ -47,8 +46,7 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult
 }
 
 fn exists(context: &Context, vhost: &str, name: &str) -> bool {
-    let topology = &context.node().cluster.topology();
-    topology.read(|topology| topology.exchange(vhost, name).is_some())
+    context.read_topology(|topology| topology.exchange(vhost, name).is_some())
 }
 
 /// Returns an exchange's definition, without statistics.
@@ -104,7 +102,7 @@ async fn render_rows(context: &Context, exchanges: &[Exchange]) -> Vec<ExchangeR
 /// Adds `messages_delayed` to the rows of delayed exchanges, as RabbitMQ's plugin does. It includes the due messages that wait for a queue.
 async fn add_delayed_counts(context: &Context, exchanges: &[Exchange], rows: &mut [ExchangeRow]) {
     let (rows, locations): (Vec<&mut ExchangeRow>, Vec<QueueLocation>) =
-        context.node().topology().read(|topology| {
+        context.read_topology(|topology| {
             let delayed = rows
                 .iter_mut()
                 .zip(exchanges)
@@ -151,8 +149,7 @@ pub fn local_stats(api: &Api, rows: &[(String, String)], ranges: SampleRanges) -
 
 pub async fn list_all(context: &Context) -> HandlerResult {
     let wanted = context.vhost_filter();
-    let topology = &context.node().cluster.topology();
-    let mut rows: Vec<Exchange> = topology.read(|topology| {
+    let mut rows: Vec<Exchange> = context.read_topology(|topology| {
         let exchanges = topology.vhost_table().exchanges();
         let exchanges = exchanges.filter(|exchange| {
             wanted

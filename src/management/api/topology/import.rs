@@ -110,7 +110,7 @@ pub async fn import_at_startup(api: &Arc<Api>, files: Vec<Document>) -> Result<(
         .sync_topology()
         .await
         .map_err(BrokerError::from)?;
-    if api.node.topology().read(|topology| {
+    if api.read_topology(|topology| {
         topology
             .parameter_table()
             .globals()
@@ -120,9 +120,8 @@ pub async fn import_at_startup(api: &Arc<Api>, files: Vec<Document>) -> Result<(
         return Ok(());
     }
     import(&context, files).await?;
-    let record =
-        TopologyCommand::Settings(leveret_topology::SettingsCommand::PutGlobal { name, value });
-    context.change_topology(record).await.map(drop)
+    let record = leveret_topology::SettingsCommand::PutGlobal { name, value };
+    context.change_settings(record).await
 }
 
 /// Imports the valid rows of a document, and returns the others.
@@ -174,7 +173,7 @@ async fn prepare(context: &Context, documents: Vec<Document>) -> Result<Plan, Ap
     let mut planning = tokio::task::spawn_blocking(move || {
         let _turn = turn;
         let mut trial = Topology::new();
-        let restored = trial.restore(&api.node.topology().read(Topology::snapshot));
+        let restored = trial.restore(&api.read_topology(Topology::snapshot));
         restored.map_err(|error| failed(error.to_string()))?;
         let event_vhost = api.node.event_vhost();
         let planner = ImportPlanner::new(trial, &api.options, event_vhost, vhost.as_deref());
@@ -251,7 +250,7 @@ async fn submit(context: &Context, change: ImportChange) -> Result<(), ApiError>
             let existing = |topology: &Topology| topology.queue(&vhost, &name).cloned();
             let queue = match declare {
                 Some(declare) => Some(direct.import_queue(declare).await?),
-                None => context.node().topology().read(existing),
+                None => context.read_topology(existing),
             };
             let queue = queue.ok_or_else(ApiError::not_found)?;
             if let Some(update) = update {

@@ -21,7 +21,6 @@ use leveret_pubsub::topics::{SUBSCRIPTIONS, Subscription, TOPICS, Topic};
 use leveret_shovel::{COMPONENT, ShovelDefinition};
 use leveret_topology::{
     ApplyTo, LimitKind, MIGRATION, Pattern, Policy, PolicyScope, SettingsCommand, Topology,
-    TopologyCommand,
 };
 
 /// Components that may have parameters.
@@ -60,16 +59,15 @@ pub fn row(policy: &Policy) -> Value {
 }
 
 pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    let topology = &context.node().cluster.topology();
     let scope = scope(context);
-    let row = topology.read(|topology| topology.vhost_table().policy(scope, vhost, name).map(row));
+    let row = context
+        .read_topology(|topology| topology.vhost_table().policy(scope, vhost, name).map(row));
     context.object_response(row.ok_or_else(ApiError::not_found)?)
 }
 
 pub async fn list_all(context: &Context) -> HandlerResult {
-    let topology = &context.node().cluster.topology();
     let wanted = context.vhost_filter();
-    let mut rows: Vec<Policy> = topology.read(|topology| {
+    let mut rows: Vec<Policy> = context.read_topology(|topology| {
         let policies = topology.vhost_table().policies(scope(context));
         let policies =
             policies.filter(|policy| wanted.as_ref().is_none_or(|vhost| *vhost == policy.vhost));
@@ -134,8 +132,7 @@ pub fn as_validation_error(error: ApiError) -> ApiError {
 }
 
 fn exists(context: &Context, vhost: &str, name: &str) -> bool {
-    let topology = &context.node().cluster.topology();
-    topology.read(|topology| {
+    context.read_topology(|topology| {
         topology
             .vhost_table()
             .policy(scope(context), vhost, name)
@@ -152,9 +149,7 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult
         vhost: vhost.to_owned(),
         name: name.to_owned(),
     };
-    context
-        .change_topology(TopologyCommand::Settings(delete))
-        .await?;
+    context.change_settings(delete).await?;
     await_in_effect(context).await;
     Ok(ApiResponse::NoContent)
 }
@@ -187,13 +182,10 @@ pub async fn await_in_effect(context: &Context) {
 
 /// Stores a policy, and warns about its keys that have no effect.
 async fn put_policy(context: &Context, scope: PolicyScope, policy: Policy) -> Result<(), ApiError> {
-    let warnings = context
-        .node()
-        .topology()
-        .read(|topology| no_effect::policy_warnings(topology, &policy));
-    let set = TopologyCommand::Settings(SettingsCommand::PutPolicy { scope, policy });
+    let warnings = context.read_topology(|topology| no_effect::policy_warnings(topology, &policy));
+    let set = SettingsCommand::PutPolicy { scope, policy };
     context
-        .change_topology(set)
+        .change_settings(set)
         .await
         .map_err(as_validation_error)?;
     context.warn(warnings);
@@ -209,14 +201,11 @@ async fn put_parameter(
     value: &Value,
 ) -> Result<(), ApiError> {
     for command in parameter_commands(component, vhost, name, value)? {
-        context
-            .change_topology(TopologyCommand::Settings(command))
-            .await?;
+        context.change_settings(command).await?;
     }
-    let warnings = context
-        .node()
-        .topology()
-        .read(|topology| no_effect::parameter_warnings(topology, component, vhost, name, value));
+    let warnings = context.read_topology(|topology| {
+        no_effect::parameter_warnings(topology, component, vhost, name, value)
+    });
     context.warn(warnings);
     Ok(())
 }
@@ -251,9 +240,8 @@ pub fn parameter_rows(topology: &Topology) -> Vec<Value> {
 
 /// Returns the parameters that match the component, virtual host and name in the path, as far as the path specifies them.
 fn matching_parameters(context: &Context) -> Vec<Value> {
-    let topology = &context.node().cluster.topology();
     let path = context.path();
-    let mut rows = topology.read(parameter_rows);
+    let mut rows = context.read_topology(parameter_rows);
     let keys = ["component", "vhost", "name"];
     rows.retain(|row| {
         let mut pairs = keys.iter().zip(path.iter().skip(1));
@@ -370,8 +358,7 @@ fn authorize_parameter_change(
         // Only the SNS and CMQ APIs check the queue permissions that these parameters require.
         return Err(ApiError::not_authorised("Not administrator user"));
     }
-    let topology = &context.node().cluster.topology();
-    let rows = topology.read(parameter_rows);
+    let rows = context.read_topology(parameter_rows);
     let mut rows = rows.iter();
     Ok(rows
         .any(|row| row["component"] == component && row["vhost"] == vhost && row["name"] == name))
@@ -400,9 +387,7 @@ pub async fn delete_parameter(
         }],
     };
     for command in commands {
-        context
-            .change_topology(TopologyCommand::Settings(command))
-            .await?;
+        context.change_settings(command).await?;
     }
     Ok(ApiResponse::NoContent)
 }
@@ -446,15 +431,14 @@ pub fn global_rows(topology: &Topology, cluster_id: &str) -> Vec<Value> {
 }
 
 pub async fn globals(context: &Context) -> HandlerResult {
-    let topology = &context.node().cluster.topology();
     context.list_response(
-        topology.read(|topology| global_rows(topology, &context.api.names.cluster_id)),
+        context.read_topology(|topology| global_rows(topology, &context.api.names.cluster_id)),
     )
 }
 
 fn find_global(context: &Context, name: &str) -> Option<Value> {
-    let topology = &context.node().cluster.topology();
-    let rows = topology.read(|topology| global_rows(topology, &context.api.names.cluster_id));
+    let rows =
+        context.read_topology(|topology| global_rows(topology, &context.api.names.cluster_id));
     rows.into_iter().find(|row| row["name"] == *name)
 }
 
@@ -484,9 +468,7 @@ pub async fn delete_global(context: &Context, name: &str) -> HandlerResult {
     }
     let name = name.to_owned();
     let delete = SettingsCommand::DeleteGlobal { name };
-    context
-        .change_topology(TopologyCommand::Settings(delete))
-        .await?;
+    context.change_settings(delete).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -498,8 +480,6 @@ pub async fn write_global(context: &Context, name: &str) -> HandlerResult {
     let value = values::to_amqp(body.0.get("value").unwrap_or(&Value::Null))?;
     let name = name.to_owned();
     let set = SettingsCommand::PutGlobal { name, value };
-    context
-        .change_topology(TopologyCommand::Settings(set))
-        .await?;
+    context.change_settings(set).await?;
     put_response(existed)
 }

@@ -23,18 +23,17 @@ const ROWS_PER_CHUNK: usize = 500;
 /// Returns the virtual hosts that the request selects and whose objects the user may see.
 fn visible_vhosts(context: &Context) -> Vec<String> {
     let wanted = context.vhost_filter();
-    let topology = &context.node().cluster.topology();
     let mut vhosts: Vec<String> =
-        topology.read(|all| all.vhost_table().names().map(str::to_owned).collect());
+        context.read_topology(|all| all.vhost_table().names().map(str::to_owned).collect());
     vhosts.retain(|vhost| wanted.as_ref().is_none_or(|wanted| wanted == vhost));
     vhosts.retain(|vhost| context.can_see_objects_in(vhost));
     vhosts
 }
 
 fn find_topic(context: &Context, vhost: &str, name: &str) -> Result<Topic, ApiError> {
-    let topology = &context.node().cluster.topology();
-    let topic = topology
-        .read(|all| Topic::read(name, all.parameter_table().parameter(TOPICS, vhost, name)?).ok());
+    let topic = context.read_topology(|all| {
+        Topic::read(name, all.parameter_table().parameter(TOPICS, vhost, name)?).ok()
+    });
     topic.ok_or_else(ApiError::not_found)
 }
 
@@ -48,7 +47,7 @@ struct ListedSubscription {
 
 /// Returns a virtual host's subscriptions whose `TOPIC/NAME` starts with `prefix`.
 fn find_subscriptions(context: &Context, vhost: &str, prefix: &str) -> Vec<ListedSubscription> {
-    context.node().cluster.topology().read(|topology| {
+    context.read_topology(|topology| {
         let all = topology
             .parameter_table()
             .parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
@@ -85,7 +84,7 @@ fn topic_row(context: &Context, vhost: &str, topic: &Topic) -> Value {
 pub async fn list_topics(context: &Context) -> HandlerResult {
     let mut topics = Vec::new();
     for vhost in visible_vhosts(context) {
-        context.node().cluster.topology().read(|topology| {
+        context.read_topology(|topology| {
             let all = topology
                 .parameter_table()
                 .parameters_with_prefix(TOPICS, &vhost, "");
@@ -155,7 +154,7 @@ async fn subscription_rows(context: &Context, all: &[ListedSubscription]) -> Vec
 
 /// Returns the statistics of each subscription's queue, or `None` if it has no queue or that queue is unreachable.
 async fn backlogs(context: &Context, all: &[ListedSubscription]) -> Vec<Option<QueueSummary>> {
-    let queues: Vec<Option<QueueLocation>> = context.node().cluster.topology().read(|topology| {
+    let queues: Vec<Option<QueueLocation>> = context.read_topology(|topology| {
         let queues = all.iter();
         let queues = queues.map(|one| topology.queue(&one.vhost, &one.record.queue_name()));
         let locate = |queue: Option<&QueueRecord>| queue.map(QueueLocation::from_record);
@@ -236,7 +235,7 @@ fn subscription_row(
 
 /// Returns the subscription whose backlog a queue holds.
 pub fn subscription_of(context: &Context, queue: &QueueRecord) -> Option<QueueSubscription> {
-    context.node().cluster.topology().read(|topology| {
+    context.read_topology(|topology| {
         let parameters = topology.parameter_table();
         let (topic, name) = parameters.subscription_of_queue(&queue.vhost, &queue.name)?;
         let (topic, name) = (topic.to_owned(), name.to_owned());

@@ -10,7 +10,7 @@ use super::auth::{self, ApiUser};
 use super::list;
 use crate::api::{ApiError, ApiResponse, Context, HandlerResult};
 use leveret_core::{Broker, DirectClient, Principal};
-use leveret_topology::TopologyCommand;
+use leveret_topology::{SettingsCommand, Topology, TopologyCommand};
 
 impl Context {
     /// Copies the context, for work that continues after the response has started.
@@ -29,6 +29,10 @@ impl Context {
 
     pub(crate) fn node(&self) -> &Arc<Broker> {
         &self.api.node
+    }
+
+    pub(crate) fn read_topology<T>(&self, read: impl FnOnce(&Topology) -> T) -> T {
+        self.api.read_topology(read)
     }
 
     /// Authenticates credentials from the request's body.
@@ -68,6 +72,12 @@ impl Context {
         Ok(())
     }
 
+    /// Like [`Self::change_topology`], for a setting.
+    pub(crate) async fn change_settings(&self, command: SettingsCommand) -> Result<(), ApiError> {
+        self.change_topology(TopologyCommand::Settings(command))
+            .await
+    }
+
     /// Logs warnings about settings that have no effect, and adds them to the response.
     pub(crate) fn warn(&self, warnings: impl IntoIterator<Item = String>) {
         for warning in warnings {
@@ -87,13 +97,11 @@ impl Context {
     }
 
     pub(crate) fn has_vhost_access(&self, vhost: &str) -> bool {
-        let topology = &self.node().cluster.topology();
-        topology.read(|topology| topology.access(&self.caller.principal).allows_vhost(vhost))
+        self.read_topology(|topology| topology.access(&self.caller.principal).allows_vhost(vhost))
     }
 
     pub(crate) fn has_vhost(&self, vhost: &str) -> bool {
-        let topology = &self.node().cluster.topology();
-        topology.read(|topology| topology.has_vhost(vhost))
+        self.read_topology(|topology| topology.has_vhost(vhost))
     }
 
     pub(crate) fn vhost(&self) -> Option<&str> {

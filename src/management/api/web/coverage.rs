@@ -24,7 +24,7 @@ pub const SAMPLES: &str = "length_samples";
 const WHOLE: u64 = 1 << 32;
 
 fn broker_sets(api: &Api) -> Vec<SetId> {
-    api.node.cluster.topology().read(|topology| {
+    api.read_topology(|topology| {
         let sets = topology.members().sets().map(|set| set.id);
         sets.filter(|set| *set != SetId::TOPOLOGY).collect()
     })
