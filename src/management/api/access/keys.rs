@@ -66,9 +66,7 @@ pub async fn list_all(context: &Context) -> HandlerResult {
         let text = |key: &str| row.get(key).and_then(Value::as_str).unwrap_or_default();
         (text("vhost"), text("id"))
     };
-    let chosen = list::select(&context.request, rows, name)?;
-    let rows = chosen.pending.finish(&context.request, chosen.rows)?;
-    Ok(ApiResponse::Json(rows))
+    list::paged(&context.request, rows, name, |row| row).await
 }
 
 /// Finds a key that the caller may manage.
@@ -99,7 +97,7 @@ fn owner(context: &Context, body: &JsonBody) -> Result<(String, String, String),
         return Err(ApiError::bad_request(reason));
     }
     check_protected(context, &user)?;
-    match context.read_topology(|topology| topology.user_table().user(&user).is_some()) {
+    match context.has_user(&user) {
         true => Ok((user, vhost, note)),
         false => Err(ApiError::bad_request(format!("no such user: '{user}'"))),
     }

@@ -2,10 +2,22 @@
 
 use serde_json::{Map, Value, json};
 
-use super::users;
-use crate::api::web::error::ApiError;
+use crate::api::web::error::{ApiError, require_found};
+use crate::api::web::request::JsonBody;
 use crate::api::{ApiResponse, Context, HandlerResult};
-use leveret_topology::{LimitKind, SettingsCommand, VhostSettings};
+use leveret_topology::{LimitKind, SettingsCommand, Topology, User, VhostSettings};
+
+/// The names of a kind of object's limits.
+type LimitNames = [(&'static str, LimitKind); 2];
+
+pub const VHOST_LIMITS: LimitNames = [
+    ("max-connections", LimitKind::Connections),
+    ("max-queues", LimitKind::Queues),
+];
+pub const USER_LIMITS: LimitNames = [
+    ("max-connections", LimitKind::Connections),
+    ("max-channels", LimitKind::Channels),
+];
 
 pub async fn set_vhost_limit(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     change_vhost_limit(context, vhost, name, true).await
@@ -24,14 +36,9 @@ async fn change_vhost_limit(
     if !context.has_vhost(vhost) {
         return Err(ApiError::missing("vhost_not_found"));
     }
-    let limit = match name {
-        "max-connections" => LimitKind::Connections,
-        "max-queues" => LimitKind::Queues,
-        _ => return Err(unknown_limit(name)),
-    };
     let command = SettingsCommand::SetVhostLimit {
         vhost: vhost.to_owned(),
-        limit,
+        limit: kind(VHOST_LIMITS, name)?,
         value: if set { value(context)? } else { None },
     };
     context.change_settings(command).await?;
@@ -47,25 +54,36 @@ pub async fn clear_user_limit(context: &Context, user: &str, name: &str) -> Hand
 }
 
 async fn change_user_limit(context: &Context, user: &str, name: &str, set: bool) -> HandlerResult {
-    if context.read_topology(|topology| topology.user_table().user(user).is_none()) {
-        return Err(ApiError::not_found());
-    }
-    let limit = match name {
-        "max-connections" => LimitKind::Connections,
-        "max-channels" => LimitKind::Channels,
-        _ => return Err(unknown_limit(name)),
-    };
+    require_found(context.has_user(user))?;
     let command = SettingsCommand::SetUserLimit {
         user: user.to_owned(),
-        limit,
+        limit: kind(USER_LIMITS, name)?,
         value: if set { value(context)? } else { None },
     };
     context.change_settings(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
-fn unknown_limit(name: &str) -> ApiError {
-    ApiError::bad_request(format!("Unrecognised terms [{{<<\"{name}\">>}}] in limits"))
+fn kind(names: LimitNames, name: &str) -> Result<LimitKind, ApiError> {
+    let found = names.into_iter().find(|(known, _)| *known == name);
+    let unknown = || format!("Unrecognised terms [{{<<\"{name}\">>}}] in limits");
+    let (_, kind) = found.ok_or_else(|| ApiError::bad_request(unknown()))?;
+    Ok(kind)
+}
+
+/// Returns the limits that an object sets.
+pub fn parse(names: LimitNames, object: &JsonBody) -> Result<Vec<(LimitKind, i64)>, ApiError> {
+    let mut limits = Vec::new();
+    for (name, kind) in names {
+        limits.extend(object.integer(name)?.map(|value| (kind, value)));
+    }
+    Ok(limits)
+}
+
+fn render(names: LimitNames, values: [Option<i64>; 2]) -> Map<String, Value> {
+    let pairs = names.into_iter().zip(values);
+    let set = pairs.filter_map(|((name, _), value)| Some((name.to_owned(), json!(value?))));
+    set.collect()
 }
 
 fn value(context: &Context) -> Result<Option<i64>, ApiError> {
@@ -77,36 +95,33 @@ fn value(context: &Context) -> Result<Option<i64>, ApiError> {
 
 /// Returns a virtual host's limits as they appear in lists and definitions.
 pub fn vhost_limits(settings: &VhostSettings) -> Map<String, Value> {
-    let mut limits = Map::new();
-    let pairs = [
-        ("max-connections", settings.max_connections),
-        ("max-queues", settings.max_queues),
-    ];
-    for (name, limit) in pairs {
-        limits.extend(limit.map(|limit| (name.to_owned(), json!(limit))));
-    }
-    limits
+    let values = [settings.max_connections, settings.max_queues];
+    render(VHOST_LIMITS, values)
+}
+
+/// Like [`vhost_limits`], for a user.
+pub fn user_limits(user: &User) -> Map<String, Value> {
+    render(USER_LIMITS, [user.max_connections, user.max_channels])
+}
+
+/// Returns the virtual hosts that have limits, each with its limits.
+pub fn limited_vhosts(topology: &Topology) -> Vec<(String, Map<String, Value>)> {
+    let limited = topology.vhost_table().names().filter_map(|name| {
+        let limits = vhost_limits(topology.vhost_table().settings(name)?);
+        (!limits.is_empty()).then(|| (name.to_owned(), limits))
+    });
+    limited.collect()
 }
 
 pub async fn list_vhost_limits(context: &Context) -> HandlerResult {
     let wanted = context.vhost();
-    let rows: Vec<(String, Map<String, Value>)> = context.read_topology(|topology| {
-        let names = topology.vhost_table().names();
-        let names = names.filter(|name| wanted.is_none_or(|wanted| wanted == *name));
-        let limits = names.filter_map(|name| {
-            let limits = vhost_limits(topology.vhost_table().settings(name)?);
-            (!limits.is_empty()).then(|| (name.to_owned(), limits))
-        });
-        limits.collect()
-    });
-    let visible = rows
-        .into_iter()
-        .filter(|(vhost, _)| context.can_see_vhost(vhost));
-    context.list_response(
-        visible
-            .map(|(vhost, value)| json!({"vhost": vhost, "value": value}))
-            .collect(),
-    )
+    let mut limited = context.read_topology(limited_vhosts);
+    limited.retain(|(vhost, _)| wanted.is_none_or(|wanted| wanted == vhost.as_str()));
+    limited.retain(|(vhost, _)| context.can_see_vhost(vhost));
+    let rows = limited
+        .iter()
+        .map(|(vhost, value)| json!({"vhost": vhost, "value": value}));
+    context.list_response(rows.collect())
 }
 
 pub async fn list_user_limits(context: &Context) -> HandlerResult {
@@ -122,21 +137,13 @@ fn user_limit_rows(context: &Context, wanted: Option<&str>) -> HandlerResult {
     if !is_self && !context.caller.is_administrator() {
         return Err(ApiError::not_authorised("Not administrator user"));
     }
-    let exists =
-        |user| context.read_topology(|topology| topology.user_table().user(user).is_some());
-    if !wanted.is_none_or(exists) {
-        return Err(ApiError::not_found());
-    }
+    require_found(wanted.is_none_or(|user| context.has_user(user)))?;
     let rows = context.read_topology(|topology| {
         let users = topology.user_table().users();
         let users = users.filter(|user| wanted.is_none_or(|wanted| wanted == user.name));
-        let limits = users.map(|user| json!({"user": user.name, "value": users::limits(user)}));
-        let set = |row: &Value| {
-            row["value"]
-                .as_object()
-                .is_some_and(|value| !value.is_empty())
-        };
-        limits.filter(set).collect()
+        let limited = users.filter(|user| !user_limits(user).is_empty());
+        let rows = limited.map(|user| json!({"user": user.name, "value": user_limits(user)}));
+        rows.collect()
     });
     context.list_response(rows)
 }

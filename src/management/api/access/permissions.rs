@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::api::topology::exchanges::name_from_path;
-use crate::api::web::error::ApiError;
+use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::request::JsonBody;
 use crate::api::{ApiResponse, Context, HandlerResult, put_response};
 use leveret_api_types::rows::{PermissionRow, TopicPermissionRow};
@@ -21,56 +21,42 @@ pub async fn all_topics(context: &Context) -> HandlerResult {
 }
 
 pub async fn of_vhost(context: &Context, vhost: &str) -> HandlerResult {
-    match context.has_vhost(vhost) {
-        true => context.list_response(list(context, |_, in_vhost| in_vhost == vhost)),
-        false => Err(ApiError::not_found()),
-    }
+    require_found(context.has_vhost(vhost))?;
+    context.list_response(list(context, |_, in_vhost| in_vhost == vhost))
 }
 
 pub async fn topics_of_vhost(context: &Context, vhost: &str) -> HandlerResult {
-    match context.has_vhost(vhost) {
-        true => context.list_response(topic_list(context, |_, in_vhost| in_vhost == vhost)),
-        false => Err(ApiError::not_found()),
-    }
+    require_found(context.has_vhost(vhost))?;
+    context.list_response(topic_list(context, |_, in_vhost| in_vhost == vhost))
 }
 
 pub async fn of_user(context: &Context, user: &str) -> HandlerResult {
-    match has_user(context, user) {
-        true => context.list_response(list(context, |name, _| name == user)),
-        false => Err(ApiError::not_found()),
-    }
+    require_found(context.has_user(user))?;
+    context.list_response(list(context, |name, _| name == user))
 }
 
 /// `GET leveret/permissions`: the permissions of the user who sends the request. Only an internal user has stored permissions.
 pub async fn of_caller(context: &Context) -> HandlerResult {
-    if !context.caller.principal.is_internal() {
-        return Err(ApiError::not_found());
-    }
+    require_found(context.caller.principal.is_internal())?;
     of_user(context, &context.caller.name).await
 }
 
 pub async fn topics_of_user(context: &Context, user: &str) -> HandlerResult {
-    match has_user(context, user) {
-        true => context.list_response(topic_list(context, |name, _| name == user)),
-        false => Err(ApiError::not_found()),
-    }
+    require_found(context.has_user(user))?;
+    context.list_response(topic_list(context, |name, _| name == user))
 }
 
 pub async fn get(context: &Context, vhost: &str, user: &str) -> HandlerResult {
     let is_match = |name: &str, in_vhost: &str| name == user && in_vhost == vhost;
-    match list(context, is_match).pop() {
-        Some(row) => context.object_response(row),
-        None => Err(ApiError::not_found()),
-    }
+    let row = list(context, is_match).pop();
+    context.object_response(row.ok_or_else(ApiError::not_found)?)
 }
 
 pub async fn topics(context: &Context, vhost: &str, user: &str) -> HandlerResult {
     let is_match = |name: &str, in_vhost: &str| name == user && in_vhost == vhost;
     let rows = topic_list(context, is_match);
-    match rows.is_empty() {
-        true => Err(ApiError::not_found()),
-        false => context.list_response(rows),
-    }
+    require_found(!rows.is_empty())?;
+    context.list_response(rows)
 }
 
 pub async fn write(context: &Context, vhost: &str, user: &str) -> HandlerResult {
@@ -147,12 +133,8 @@ fn user_matches(context: &Context, user: &str, predicate: impl Fn(&User) -> bool
     context.read_topology(|topology| topology.user_table().user(user).is_some_and(predicate))
 }
 
-fn has_user(context: &Context, user: &str) -> bool {
-    user_matches(context, user, |_| true)
-}
-
-/// Renders a user's permissions in a virtual host, for lists and definitions.
-pub fn row(user: &str, vhost: &str, permissions: &Permissions) -> Value {
+/// Renders a user's permissions in a virtual host.
+fn row(user: &str, vhost: &str, permissions: &Permissions) -> Value {
     json!(PermissionRow {
         user: user.to_owned(),
         vhost: vhost.to_owned(),
@@ -162,8 +144,8 @@ pub fn row(user: &str, vhost: &str, permissions: &Permissions) -> Value {
     })
 }
 
-/// Renders a user's permissions on a topic exchange, for lists and definitions.
-pub fn topic_row(
+/// Renders a user's permissions on a topic exchange.
+fn topic_row(
     user: &str,
     (vhost, exchange): &(String, String),
     permissions: &TopicPermissions,
@@ -177,34 +159,38 @@ pub fn topic_row(
     })
 }
 
+/// Renders the permissions whose user and virtual host are `wanted`, for lists and definitions.
+pub fn rows(topology: &Topology, wanted: impl Fn(&str, &str) -> bool) -> Vec<Value> {
+    let mut rows = Vec::new();
+    for user in topology.user_table().users() {
+        let granted = user.permissions.iter();
+        let granted = granted.filter(|(vhost, _)| wanted(&user.name, vhost));
+        rows.extend(granted.map(|(vhost, permissions)| row(&user.name, vhost, permissions)));
+    }
+    rows
+}
+
 fn list(context: &Context, wanted: impl Fn(&str, &str) -> bool) -> Vec<Value> {
-    let collect = |topology: &Topology| {
-        let mut rows = Vec::new();
-        for user in topology.user_table().users() {
-            let granted = user.permissions.iter();
-            let granted = granted.filter(|(vhost, _)| wanted(&user.name, vhost));
-            rows.extend(granted.map(|(vhost, permissions)| row(&user.name, vhost, permissions)));
-        }
-        rows
-    };
-    context.read_topology(collect)
+    context.read_topology(|topology| rows(topology, wanted))
+}
+
+/// Like [`rows`], for topic permissions.
+pub fn topic_rows(topology: &Topology, wanted: impl Fn(&str, &str) -> bool) -> Vec<Value> {
+    let mut rows = Vec::new();
+    for user in topology.user_table().users() {
+        let granted = user.topic_permissions.iter();
+        let granted = granted.filter(|((vhost, _), _)| wanted(&user.name, vhost));
+        rows.extend(granted.map(|(key, permissions)| topic_row(&user.name, key, permissions)));
+    }
+    rows
 }
 
 fn topic_list(context: &Context, wanted: impl Fn(&str, &str) -> bool) -> Vec<Value> {
-    let collect = |topology: &Topology| {
-        let mut rows = Vec::new();
-        for user in topology.user_table().users() {
-            let granted = user.topic_permissions.iter();
-            let granted = granted.filter(|((vhost, _), _)| wanted(&user.name, vhost));
-            rows.extend(granted.map(|(key, permissions)| topic_row(&user.name, key, permissions)));
-        }
-        rows
-    };
-    context.read_topology(collect)
+    context.read_topology(|topology| topic_rows(topology, wanted))
 }
 
 fn check_user_and_vhost(context: &Context, user: &str, vhost: &str) -> Result<(), ApiError> {
-    match has_user(context, user) && context.has_vhost(vhost) {
+    match context.has_user(user) && context.has_vhost(vhost) {
         true => Ok(()),
         false => Err(ApiError::bad_request("vhost_or_user_not_found")),
     }

@@ -1,15 +1,16 @@
 //! Users: list, create, update and delete.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
+use super::limits;
 use super::passwords::PasswordPolicy;
-use crate::api::web::error::ApiError;
+use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::list;
 use crate::api::web::request::JsonBody;
 use crate::api::{ApiResponse, Context, HandlerResult, put_response};
 use leveret_api_types::rows::UserRow;
 use leveret_core::deadline::has_timed_out;
-use leveret_topology::{Hashing, LimitKind, SettingsCommand, TopologyCommand, User};
+use leveret_topology::{Hashing, SettingsCommand, TopologyCommand, User};
 
 /// The maximum number of tags per user.
 const TAGS_MAX: usize = 32;
@@ -37,21 +38,7 @@ fn list_matching(context: &Context, wanted: impl Fn(&User) -> bool) -> HandlerRe
         ("", name.unwrap_or_default())
     };
     let selection = list::select(&context.request, users, name)?;
-    let rows = selection.pending.finish(&context.request, selection.rows)?;
-    Ok(ApiResponse::Json(rows))
-}
-
-/// Renders a user's limits.
-pub fn limits(user: &User) -> Value {
-    let mut limits = Map::new();
-    let pairs = [
-        ("max-connections", user.max_connections),
-        ("max-channels", user.max_channels),
-    ];
-    for (name, limit) in pairs {
-        limits.extend(limit.map(|limit| (name.to_owned(), json!(limit))));
-    }
-    Value::Object(limits)
+    selection.pending.finish(&context.request, selection.rows)
 }
 
 /// Renders a user, for lists and definitions.
@@ -61,7 +48,7 @@ pub fn row(user: &User) -> Value {
         password_hash: user.password_hash.clone(),
         hashing_algorithm: user.hashing.name().to_owned(),
         tags: user.tags.clone(),
-        limits: limits(user),
+        limits: Value::Object(limits::user_limits(user)),
     })
 }
 
@@ -127,14 +114,14 @@ pub async fn write(context: &Context, name: &str) -> HandlerResult {
     let body = context.request.object()?;
     let command = command(&context.api.options.passwords, name, &body)?;
     let limits = limit_commands(name, &body)?;
-    let existed = context.read_topology(|topology| topology.user_table().user(name).is_some());
+    let existed = context.has_user(name);
     context.change_settings(command).await?;
     for limit in limits {
         context.change_settings(limit).await?;
     }
     if let Some(Value::Object(permissions)) = body.get("permissions").filter(|_| !existed) {
         for (vhost, granted) in permissions {
-            let granted = JsonBody(granted.as_object().cloned().unwrap_or_default());
+            let granted = JsonBody::nested(Some(granted));
             let command = super::permissions::command(context, name, vhost, &granted)?;
             context.change_topology(command).await?;
         }
@@ -144,25 +131,13 @@ pub async fn write(context: &Context, name: &str) -> HandlerResult {
 
 /// Builds the commands that set the limits in `body`.
 pub fn limit_commands(name: &str, body: &JsonBody) -> Result<Vec<SettingsCommand>, ApiError> {
-    let Some(Value::Object(limits)) = body.get("limits") else {
-        return Ok(Vec::new());
+    let wanted = limits::parse(limits::USER_LIMITS, &JsonBody::nested(body.get("limits")))?;
+    let command = |(limit, value)| SettingsCommand::SetUserLimit {
+        user: name.to_owned(),
+        limit,
+        value: Some(value),
     };
-    let limits = JsonBody(limits.clone());
-    let mut commands = Vec::new();
-    let kinds = [
-        ("max-connections", LimitKind::Connections),
-        ("max-channels", LimitKind::Channels),
-    ];
-    for (key, limit) in kinds {
-        if let Some(value) = limits.integer(key)? {
-            commands.push(SettingsCommand::SetUserLimit {
-                user: name.to_owned(),
-                limit,
-                value: Some(value),
-            });
-        }
-    }
-    Ok(commands)
+    Ok(wanted.into_iter().map(command).collect())
 }
 
 /// Refuses changes to a protected user, except through the control socket.
@@ -179,9 +154,7 @@ pub fn check_protected(context: &Context, name: &str) -> Result<(), ApiError> {
 
 pub async fn delete(context: &Context, name: &str) -> HandlerResult {
     check_protected(context, name)?;
-    if context.read_topology(|topology| topology.user_table().user(name).is_none()) {
-        return Err(ApiError::not_found());
-    }
+    require_found(context.has_user(name))?;
     let name = name.to_owned();
     context
         .change_topology(TopologyCommand::DeleteUser { name })

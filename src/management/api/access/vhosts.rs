@@ -11,7 +11,7 @@ use crate::api::node::node_query::NodeQuery;
 use crate::api::node::peers;
 use crate::api::queue::queue_settings;
 use crate::api::statistics::samples::{self, BYTES, LENGTHS, MESSAGES, SampledObject};
-use crate::api::web::error::ApiError;
+use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::{coverage, list};
 use crate::api::{Api, ApiOptions, ApiResponse, Context, HandlerResult, put_response};
 use leveret_api_types::rows::VhostRow;
@@ -42,9 +42,7 @@ pub async fn unprotect(context: &Context, name: &str) -> HandlerResult {
 }
 
 async fn set_protected(context: &Context, name: &str, protected: bool) -> HandlerResult {
-    if !context.has_vhost(name) {
-        return Err(ApiError::not_found());
-    }
+    require_found(context.has_vhost(name))?;
     let command = SettingsCommand::PutVhost {
         name: name.to_owned(),
         description: None,
@@ -59,9 +57,7 @@ async fn set_protected(context: &Context, name: &str, protected: bool) -> Handle
 
 /// Handles a request to start a virtual host on a node. There is nothing to do, because it runs as soon as it exists.
 pub async fn start(context: &Context, name: &str, node: &str) -> HandlerResult {
-    if !context.has_vhost(name) {
-        return Err(ApiError::not_found());
-    }
+    require_found(context.has_vhost(name))?;
     let nodes = crate::api::queue::queues::node_names(&context.api);
     match nodes.iter().any(|(_, name)| name == node) {
         true => Ok(ApiResponse::NoContent),
@@ -72,16 +68,8 @@ pub async fn start(context: &Context, name: &str, node: &str) -> HandlerResult {
 pub async fn list_all(context: &Context) -> HandlerResult {
     let known: Vec<(String, VhostSettings)> = context.read_topology(|topology| {
         let names = topology.vhost_table().names();
-        let settings = |name: &str| {
-            topology
-                .vhost_table()
-                .settings(name)
-                .cloned()
-                .unwrap_or_default()
-        };
-        names
-            .map(|name| (name.to_owned(), settings(name)))
-            .collect()
+        let known = names.map(|name| (name.to_owned(), settings_of(topology, name)));
+        known.collect()
     });
     let visible = known
         .into_iter()
@@ -92,8 +80,7 @@ pub async fn list_all(context: &Context) -> HandlerResult {
     let stats = cluster_stats(context, None).await;
     let states = node_states(context);
     let rows = rows.map(|(name, settings)| row(name, settings, &stats, &states));
-    let rows = selection.pending.finish(&context.request, rows.collect())?;
-    Ok(ApiResponse::Json(rows))
+    selection.pending.finish(&context.request, rows.collect())
 }
 
 /// Renders a virtual host's metadata, also for definitions. The account ID and the flags are included only if they differ from the
@@ -119,6 +106,12 @@ pub fn metadata(name: &str, settings: &VhostSettings) -> Value {
         }
     }
     metadata
+}
+
+/// Returns a virtual host's settings, or the defaults if it does not exist.
+pub fn settings_of(topology: &Topology, name: &str) -> VhostSettings {
+    let settings = topology.vhost_table().settings(name);
+    settings.cloned().unwrap_or_default()
 }
 
 fn default_type(settings: &VhostSettings) -> &str {
@@ -290,14 +283,8 @@ pub async fn write(context: &Context, name: &str) -> HandlerResult {
     let kind = body.text("default_queue_type")?;
     let kind = validate_queue_type(kind.or(body.text("defaultqueuetype")?))?;
     let existed = context.has_vhost(name);
-    let tracing = body
-        .get("tracing")
-        .map(|_| body.flag("tracing"))
-        .transpose()?;
-    let protected = body
-        .get(PROTECTED)
-        .map(|_| body.flag(PROTECTED))
-        .transpose()?;
+    let tracing = body.optional_flag("tracing")?;
+    let protected = body.optional_flag(PROTECTED)?;
     let account = queue_settings::account_command(name, &body)?;
     if let Some(account) = &account {
         queue_settings::check_account(context, account)?;

@@ -18,7 +18,7 @@ use crate::api::node::peers::{self, ClientFilter, ClientKey};
 use crate::api::statistics::samples::{MESSAGES, SampledObject, messages};
 use crate::api::web::error::ApiError;
 use crate::api::web::{json as values, list};
-use crate::api::{Api, ApiResponse, Context, HandlerResult};
+use crate::api::{Api, Context, HandlerResult};
 use leveret_api_types::rows::{ChannelRow, ConsumerChannel, ConsumerRow, QueueName};
 use leveret_base::{Clock, ConsumerId, HashMap, QueueId, SessionId, SetId, WallClock};
 use leveret_core::{ChannelMeter, ChannelView, Client, ConnectionDetails, ConsumerView};
@@ -290,9 +290,7 @@ pub async fn list_consumers(context: &Context) -> HandlerResult {
     let name: fn(&(String, String, Value)) -> (&str, &str) = |(vhost, name, _)| (vhost, name);
     let page = list::select(&context.request, named.collect(), name)?;
     let rows = page.rows.into_iter().map(|(.., row)| row).collect();
-    Ok(ApiResponse::Json(
-        page.pending.finish(&context.request, rows)?,
-    ))
+    page.pending.finish(&context.request, rows)
 }
 
 /// Returns a queue's consumers on all nodes.

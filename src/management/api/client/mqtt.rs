@@ -3,37 +3,11 @@
 use serde_json::{Value, json};
 
 use crate::api::message::messages::{PayloadFormat, encode_payload, properties_json};
+use crate::api::web::error::require_found;
 use crate::api::web::list;
 use crate::api::{ApiError, ApiResponse, Context, HandlerResult};
 use leveret_amqp::RawProperties;
 use leveret_mqtt::{MqttServer, RetainedView, SessionView};
-
-fn visible_vhosts(context: &Context) -> Vec<String> {
-    let only = context.vhost_filter();
-    let mut vhosts: Vec<String> = context
-        .read_topology(|topology| topology.vhost_table().names().map(str::to_owned).collect());
-    vhosts.retain(|vhost| {
-        only.as_ref().is_none_or(|only| only == vhost) && context.can_see_objects_in(vhost)
-    });
-    vhosts
-}
-
-/// Responds with the requested part of a list.
-async fn list_objects<T>(
-    context: &Context,
-    objects: Vec<T>,
-    name: fn(&T) -> (&str, &str),
-    row: impl Fn(T) -> Value,
-) -> HandlerResult {
-    let mut chosen = list::select(&context.request, objects, name)?;
-    for object in chosen.rows {
-        chosen.pending.add([row(object)]);
-        tokio::task::consume_budget().await;
-    }
-    Ok(ApiResponse::Json(
-        chosen.pending.finish(&context.request, Vec::new())?,
-    ))
-}
 
 fn session_row(mqtt: &MqttServer, session: &SessionView) -> Value {
     json!({
@@ -60,25 +34,22 @@ fn retained_row(vhost: &str, retained: &RetainedView) -> Value {
 
 /// Fails if the shard of a client ID or a topic is known to have no quorum.
 fn check_quorum(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
-    let node = context.node();
-    let set = node.topology().read(|topology| {
-        Some(
-            topology
-                .queue_by_id(topology.mqtt().shards(vhost)?.of(name))?
-                .home,
-        )
+    let set = context.read_topology(|topology| {
+        let shard = topology.mqtt().shards(vhost)?.of(name);
+        Some(topology.queue_by_id(shard)?.home)
     });
+    let node = context.node();
     set.and_then(|set| node.quorum_error(set, "MQTT session or retained message"))
         .map_or(Ok(()), |error| Err(error.into()))
 }
 
 pub async fn list_sessions(context: &Context) -> HandlerResult {
     let (mqtt, mut all) = (&context.api.mqtt, Vec::new());
-    for vhost in visible_vhosts(context) {
+    for vhost in context.listed_vhosts() {
         all.extend(mqtt.sessions(&vhost).await?);
     }
-    list_objects(
-        context,
+    list::paged(
+        &context.request,
         all,
         |session| (&session.key.0, &session.key.1),
         |session| session_row(mqtt, &session),
@@ -88,15 +59,10 @@ pub async fn list_sessions(context: &Context) -> HandlerResult {
 
 pub async fn get_session(context: &Context, vhost: &str, client_id: &str) -> HandlerResult {
     check_quorum(context, vhost, client_id)?;
-    let key = (vhost.to_owned(), client_id.to_owned());
-    let session = context
-        .api
-        .mqtt
-        .session(&key)
-        .await?
-        .ok_or_else(ApiError::not_found)?;
-    let mut row = session_row(&context.api.mqtt, &session);
-    let subscriptions = context.api.mqtt.subscriptions(&key).into_iter();
+    let (mqtt, key) = (&context.api.mqtt, (vhost.to_owned(), client_id.to_owned()));
+    let session = mqtt.session(&key).await?.ok_or_else(ApiError::not_found)?;
+    let mut row = session_row(mqtt, &session);
+    let subscriptions = mqtt.subscriptions(&key).into_iter();
     row["subscriptions"] = subscriptions
         .map(|one| json!({"filter": one.filter, "qos": one.qos, "queue": one.queue}))
         .collect();
@@ -123,27 +89,19 @@ pub async fn delete_subscription(
     let existed = mqtt
         .delete_subscription(&context.caller.principal, &key, filter)
         .await?;
-    existed
-        .then_some(ApiResponse::NoContent)
-        .ok_or_else(ApiError::not_found)
+    require_found(existed)?;
+    Ok(ApiResponse::NoContent)
 }
 
 pub async fn list_retained(context: &Context) -> HandlerResult {
     let mut all = Vec::new();
-    for vhost in visible_vhosts(context) {
+    for vhost in context.listed_vhosts() {
         let vhost = std::sync::Arc::<str>::from(vhost);
-        all.extend(
-            context
-                .api
-                .mqtt
-                .retained_topics(&vhost)
-                .await?
-                .into_iter()
-                .map(|retained| (vhost.clone(), retained)),
-        );
+        let topics = context.api.mqtt.retained_topics(&vhost).await?;
+        all.extend(topics.into_iter().map(|retained| (vhost.clone(), retained)));
     }
-    list_objects(
-        context,
+    list::paged(
+        &context.request,
         all,
         |(vhost, retained)| (vhost, &retained.topic),
         |(vhost, retained)| retained_row(&vhost, &retained),

@@ -8,7 +8,7 @@ use super::{channels, connections};
 use crate::api::message::history::SampleRanges;
 use crate::api::node::node_query::NodeQuery;
 use crate::api::node::peers::{self, ClientFilter, ClientKind};
-use crate::api::web::error::ApiError;
+use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::json as values;
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use leveret_client::ChannelRequest;
@@ -206,10 +206,9 @@ pub async fn consumers(context: &Context) -> HandlerResult {
 }
 
 fn find_stream(context: &Context, vhost: &str, name: &str) -> Result<QueueRecord, ApiError> {
-    let found = context.read_topology(|topology| topology.queue(vhost, name).cloned());
-    found
-        .filter(|record| record.kind == QueueKind::Stream)
-        .ok_or_else(ApiError::not_found)
+    let record = context.find_queue(vhost, name)?;
+    require_found(record.kind == QueueKind::Stream)?;
+    Ok(record)
 }
 
 /// `GET stream/VHOST/STREAM/tracking`

@@ -74,7 +74,7 @@ impl MigrationHost for Host {
         Box::pin(async move {
             let body = JsonBody(Map::from_iter([(section.to_owned(), Value::Array(rows))]));
             let refused = import::import_valid_rows(&self.0, body).await;
-            let refused = refused.map_err(|error| one_line(&error))?.into_iter();
+            let refused = refused.map_err(|error| error.reason_line())?.into_iter();
             Ok(refused.map(|one| (one.index, one.to_string())).collect())
         })
     }
@@ -89,7 +89,7 @@ impl MigrationHost for Host {
             ("exchanges" | "queues" | "parameters", _) => &Value::Null,
             _ => return Ok(Vec::new()),
         };
-        import::check_row(section, row).map_err(|error| one_line(&error))?;
+        import::check_row(section, row).map_err(|error| error.reason_line())?;
         let topology = self.0.node.topology();
         let has_zones = topology.read(|topology| topology.members().layout().has_zones());
         let keys = definition.as_object().into_iter().flat_map(Map::keys);
@@ -136,12 +136,4 @@ impl MigrationHost for Host {
             .disk_free_bytes
             .saturating_sub(self.0.limits.disk_free_bytes())
     }
-}
-
-fn one_line(error: &ApiError) -> String {
-    error
-        .reason_text()
-        .split_whitespace()
-        .collect::<Vec<_>>()
-        .join(" ")
 }

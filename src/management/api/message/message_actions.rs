@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::peek::{check_available, detailed_error};
-use crate::api::topology::exchanges::name_from_path;
+use crate::api::topology::exchanges::{self, name_from_path};
 use crate::api::web::error::ApiError;
 use crate::api::web::request::JsonBody;
 use crate::api::{ApiResponse, Context, HandlerResult};
@@ -69,14 +69,10 @@ fn parse_action(context: &Context, vhost: &str, body: &JsonBody) -> Result<PickA
     };
     let exchange = body.text("exchange")?.unwrap_or_default();
     let exchange = name_from_path(&exchange);
-    if context.read_topology(|topology| topology.exchange(vhost, exchange).is_none()) {
+    if !exchanges::exists(context, vhost, exchange) {
         return Err(ApiError::missing("exchange_not_found"));
     }
-    let routing_key = body.text("routing_key")?.unwrap_or_default();
-    if routing_key.len() > 255 {
-        let reason = "routing key is longer than 255 bytes";
-        return Err(ApiError::bad_request(reason));
-    }
+    let routing_key = body.routing_key()?;
     Ok(PickAction::Publish {
         exchange: exchange.to_owned().into(),
         routing_key: routing_key.into(),

@@ -5,10 +5,10 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
-use crate::api::topology::exchanges::name_from_path;
+use crate::api::topology::exchanges::{self, name_from_path};
 use crate::api::web::error::ApiError;
 use crate::api::web::json as values;
-use crate::api::web::request::JsonBody;
+use crate::api::web::request::{JsonBody, check_short};
 use crate::api::{ApiResponse, Context, HandlerResult};
 use leveret_amqp::{Properties, RawProperties};
 use leveret_core::{FetchedMessage, SettleOutcome};
@@ -22,17 +22,12 @@ const RENDERED_PROPERTY_BYTES_MAX: usize = 256 * 1024;
 
 pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> HandlerResult {
     let exchange = name_from_path(exchange);
-    if context.read_topology(|topology| topology.exchange(vhost, exchange).is_none()) {
+    if !exchanges::exists(context, vhost, exchange) {
         return Err(ApiError::missing("exchange_not_found"));
     }
     let body = context.request.object()?;
     body.require(&["properties", "routing_key", "payload", "payload_encoding"])?;
-    let routing_key = body.text("routing_key")?.unwrap_or_default();
-    if routing_key.len() > 255 {
-        return Err(ApiError::bad_request(
-            "routing key is longer than 255 bytes",
-        ));
-    }
+    let routing_key = body.routing_key()?;
     let payload = body.text("payload")?.unwrap_or_default();
     let payload = match body.text("payload_encoding")?.as_deref() {
         Some("string") => payload.into_bytes(),
@@ -64,11 +59,7 @@ fn parse_properties(body: &JsonBody) -> Result<Properties, ApiError> {
     };
     let text = |key: &str| -> Result<Option<Bytes>, ApiError> {
         let text = fields.text(key)?;
-        if text.as_ref().is_some_and(|text| text.len() > 255) {
-            return Err(ApiError::bad_request(format!(
-                "{key} is longer than 255 bytes"
-            )));
-        }
+        check_short(key, text.as_deref().unwrap_or_default())?;
         Ok(text.map(Bytes::from))
     };
     let octet = |key: &str| -> Result<Option<u8>, ApiError> {

@@ -13,6 +13,7 @@ use crate::api::link::shovels;
 use crate::api::node::node_query::NodeQuery;
 use crate::api::node::peers;
 use crate::api::web::error::ApiError;
+use crate::api::web::request::number;
 use crate::api::web::time_parser;
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use leveret_amqp::RawProperties;
@@ -35,14 +36,6 @@ const BYTES_MAX: usize = 8 << 20;
 
 /// A peek request's query parameters, kept as text so that they can be forwarded to another node.
 type PeekParameters = HashMap<String, String>;
-
-fn number(query: &PeekParameters, name: &str, default_value: u64) -> Result<u64, ApiError> {
-    let Some(text) = query.get(name) else {
-        return Ok(default_value);
-    };
-    let number = text.trim().parse();
-    number.map_err(|_| ApiError::bad_request(format!("{name} must be a number, not '{text}'")))
-}
 
 fn parse_state(query: &PeekParameters, since: Timestamp) -> Result<MessageState, ApiError> {
     Ok(match query.get("state").map_or("ready", String::as_str) {

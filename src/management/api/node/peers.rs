@@ -30,7 +30,7 @@ use crate::api::topology::topics;
 use crate::api::web::auth::{ApiUser, UserOrigin};
 use crate::api::web::error::ApiError;
 use crate::api::web::list;
-use crate::api::{Api, ApiResponse, Context, HandlerResult};
+use crate::api::{Api, Context, HandlerResult};
 use leveret_base::{NodeId, QueueId, SessionId, SetId};
 use leveret_control::ServiceTask;
 use leveret_http::http_runtime::spawn_on_http_runtime;
@@ -390,9 +390,7 @@ pub async fn list_clients(context: &Context, kind: ClientKind) -> HandlerResult 
         let rows = client_rows(context, kind, chunk, false).await;
         selection.pending.add(rows);
     }
-    Ok(ApiResponse::Json(
-        selection.pending.finish(&context.request, Vec::new())?,
-    ))
+    selection.pending.finish(&context.request, Vec::new())
 }
 
 /// Finds a connection or channel by name, if the user may see it.

@@ -17,6 +17,7 @@ use crate::api::node::balance;
 use crate::api::statistics::samples::{LENGTHS, QUEUE, SampledObject};
 use crate::api::topology::topics;
 use crate::api::web::error::ApiError;
+use crate::api::web::request::check_short;
 use crate::api::web::row_filter::Condition;
 use crate::api::web::{json as values, list};
 use crate::api::{Api, ApiResponse, Context, HandlerResult, Rows, put_response};
@@ -30,7 +31,7 @@ use leveret_topology::{QueueKind, QueueRecord};
 const ROWS_PER_CHUNK: usize = 500;
 
 pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    check_exists(context, vhost, name)?;
+    context.find_queue(vhost, name)?;
     let request = &context.request;
     let (unused, empty) = (request.is_set("if-unused"), request.is_set("if-empty"));
     let direct = context.direct(vhost);
@@ -39,7 +40,7 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult
 }
 
 pub async fn purge(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    check_exists(context, vhost, name)?;
+    context.find_queue(vhost, name)?;
     let direct = context.direct(vhost);
     match context.request.parameter("delayed") {
         Some("true") => direct.purge_waiting(name).await?,
@@ -54,22 +55,13 @@ pub async fn purge(context: &Context, vhost: &str, name: &str) -> HandlerResult 
 
 /// Rejects RabbitMQ's mirrored queue actions, because Leveret has no mirrored queues.
 pub async fn post_action(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    check_exists(context, vhost, name)?;
+    context.find_queue(vhost, name)?;
     let body = context.request.object()?;
     body.require(&["action"])?;
     let action = body.text("action")?.unwrap_or_default();
     Err(ApiError::bad_request(format!(
         "{{unknown,<<\"{action}\">>}}"
     )))
-}
-
-fn record(context: &Context, vhost: &str, name: &str) -> Option<QueueRecord> {
-    context.read_topology(|topology| topology.queue(vhost, name).cloned())
-}
-
-fn check_exists(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
-    let known = record(context, vhost, name);
-    known.map(drop).ok_or_else(ApiError::not_found)
 }
 
 /// Identifies a queue in a list before it is rendered.
@@ -141,8 +133,7 @@ pub async fn list_all(context: &Context) -> HandlerResult {
         let rows = render_rows(context, &detail, &ids).await;
         selection.pending.add(rows.iter().map(|row| json!(row)));
     }
-    let rows = selection.pending.finish(&context.request, Vec::new())?;
-    Ok(ApiResponse::Json(rows))
+    selection.pending.finish(&context.request, Vec::new())
 }
 
 /// Evaluates a condition for each queue. Returns `None` if that would require rendering the rows.
@@ -486,7 +477,7 @@ fn statistics(
 }
 
 pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    let record = record(context, vhost, name).ok_or_else(ApiError::not_found)?;
+    let record = context.find_queue(vhost, name)?;
     let mut rows = render_rows(context, &DetailLevel::from_request(context), &[record.id]).await;
     let mut row = rows.pop().ok_or_else(ApiError::not_found)?;
     let (partitions, consumers, publishers) = tokio::join!(
@@ -516,9 +507,7 @@ pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
 }
 
 pub async fn declare(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    if name.len() > 255 {
-        return Err(ApiError::bad_request("queue name is longer than 255 bytes"));
-    }
+    check_short("queue name", name)?;
     let body = context.request.object()?;
     if let Some(node) = body.text("node")? {
         let names = node_names(&context.api);
@@ -526,7 +515,7 @@ pub async fn declare(context: &Context, vhost: &str, name: &str) -> HandlerResul
             return Err(ApiError::bad_request(format!("no such node: {node}")));
         }
     }
-    let existed = record(context, vhost, name).is_some();
+    let existed = context.find_queue(vhost, name).is_ok();
     let (durable, auto_delete) = (body.flag("durable")?, body.flag("auto_delete")?);
     let arguments = body.table("arguments")?;
     let direct = context.direct(vhost);

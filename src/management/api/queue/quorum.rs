@@ -9,8 +9,7 @@ use crate::api::{Context, HandlerResult};
 use leveret_topology::QueueRecord;
 
 pub async fn status(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
-    let record = context.read_topology(|topology| topology.queue(vhost, queue).cloned());
-    let record = record.ok_or_else(ApiError::not_found)?;
+    let record = context.find_queue(vhost, queue)?;
     context.list_response(rows(context, &record))
 }
 

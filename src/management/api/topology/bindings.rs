@@ -7,7 +7,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 
 use super::exchanges::name_from_path;
-use crate::api::web::error::ApiError;
+use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::json as values;
 use crate::api::web::request::{JsonBody, quote};
 use crate::api::{ApiResponse, Context, HandlerResult};
@@ -94,10 +94,7 @@ fn rows(context: &Context, keep: impl Fn(&BindingRef<'_>) -> bool) -> Vec<Value>
 
 /// Checks that the vhost exists. RabbitMQ checks nothing else, so a missing queue or exchange simply has no bindings.
 fn require_vhost(context: &Context, vhost: &str) -> Result<(), ApiError> {
-    match context.read_topology(|topology| topology.vhost_table().settings(vhost).is_some()) {
-        true => Ok(()),
-        false => Err(ApiError::not_found()),
-    }
+    require_found(context.has_vhost(vhost))
 }
 
 /// Lists the bindings that have an exchange as their source or destination.
@@ -284,12 +281,7 @@ impl<'a> BindingEndpoints<'a> {
             return Err(ApiError::bad_request("Payload size limit exceeded"));
         }
         let body = context.request.object()?;
-        let routing_key = body.text("routing_key")?.unwrap_or_default();
-        if routing_key.len() > 255 {
-            return Err(ApiError::bad_request(
-                "routing key is longer than 255 bytes",
-            ));
-        }
+        let routing_key = body.routing_key()?;
         let arguments = body.table("arguments")?;
         let key = properties_key(&routing_key, &arguments);
         let location = format!(

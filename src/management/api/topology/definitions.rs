@@ -44,21 +44,10 @@ pub async fn export(context: &Context) -> HandlerResult {
 pub fn cluster_definitions(topology: &Topology, cluster_id: &str) -> Map<String, Value> {
     let mut document = objects(topology, None);
     let all_users = topology.user_table().users();
-    let mut permission_rows = Vec::new();
-    let mut topic_permission_rows = Vec::new();
-    for user in topology.user_table().users() {
-        let own = user.permissions.iter();
-        permission_rows.extend(own.map(|(vhost, own)| permissions::row(&user.name, vhost, own)));
-        let own = user.topic_permissions.iter();
-        topic_permission_rows
-            .extend(own.map(|(key, own)| permissions::topic_row(&user.name, key, own)));
-    }
+    let permission_rows = permissions::rows(topology, |_, _| true);
+    let topic_permission_rows = permissions::topic_rows(topology, |_, _| true);
     let vhost_rows = topology.vhost_table().names().map(|name| {
-        let settings = topology
-            .vhost_table()
-            .settings(name)
-            .cloned()
-            .unwrap_or_default();
+        let settings = vhosts::settings_of(topology, name);
         let mut row = json!({
             "name": name,
             "description": settings.description,
@@ -87,11 +76,7 @@ pub fn cluster_definitions(topology: &Topology, cluster_id: &str) -> Map<String,
 
 pub fn vhost_definitions(topology: &Topology, vhost: &str) -> Map<String, Value> {
     let mut document = objects(topology, Some(vhost));
-    let settings = topology
-        .vhost_table()
-        .settings(vhost)
-        .cloned()
-        .unwrap_or_default();
+    let settings = vhosts::settings_of(topology, vhost);
     let explanation = format!("Definitions of virtual host '{vhost}'");
     document.insert("explanation".to_owned(), json!(explanation));
     document.insert("original_vhost_name".to_owned(), json!(vhost));

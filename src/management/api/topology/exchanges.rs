@@ -10,7 +10,8 @@ use crate::api::node::node_query::NodeQuery;
 use crate::api::node::peers;
 use crate::api::queue::queue_stats::{self, QueueLocation};
 use crate::api::statistics::samples::{EXCHANGE, SampledObject};
-use crate::api::web::error::ApiError;
+use crate::api::web::error::{ApiError, require_found};
+use crate::api::web::request::check_short;
 use crate::api::web::{json as values, list};
 use crate::api::{Api, ApiResponse, Context, HandlerResult, put_response};
 use leveret_api_types::rows::ExchangeRow;
@@ -36,16 +37,14 @@ pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
 
 pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     let name = name_from_path(name);
-    if !exists(context, vhost, name) {
-        return Err(ApiError::not_found());
-    }
+    require_found(exists(context, vhost, name))?;
     let if_unused = context.request.is_set("if-unused");
     let direct = context.direct(vhost);
     direct.delete_exchange(name.to_owned(), if_unused).await?;
     Ok(ApiResponse::NoContent)
 }
 
-fn exists(context: &Context, vhost: &str, name: &str) -> bool {
+pub fn exists(context: &Context, vhost: &str, name: &str) -> bool {
     context.read_topology(|topology| topology.exchange(vhost, name).is_some())
 }
 
@@ -163,17 +162,12 @@ pub async fn list_all(context: &Context) -> HandlerResult {
     let chosen = list::select(&context.request, rows, name)?;
     let rows = render_rows(context, &chosen.rows).await;
     let rows = rows.iter().map(|row| json!(row)).collect();
-    let rows = chosen.pending.finish(&context.request, rows)?;
-    Ok(ApiResponse::Json(rows))
+    chosen.pending.finish(&context.request, rows)
 }
 
 pub async fn declare(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     let name = name_from_path(name);
-    if name.len() > 255 {
-        return Err(ApiError::bad_request(
-            "exchange name is longer than 255 bytes",
-        ));
-    }
+    check_short("exchange name", name)?;
     let body = context.request.object()?;
     let existed = exists(context, vhost, name);
     let kind = body.text("type")?.unwrap_or_else(|| "direct".to_owned());

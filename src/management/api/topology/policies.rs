@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::no_effect;
 use crate::api::access::limits;
 use crate::api::link::link_uris::{check_local_access, hide_passwords, unmask_uris, uris_of};
-use crate::api::web::error::ApiError;
+use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::json as values;
 use crate::api::web::request::JsonBody;
 use crate::api::{ApiResponse, Context, HandlerResult, put_response};
@@ -141,9 +141,7 @@ fn exists(context: &Context, vhost: &str, name: &str) -> bool {
 }
 
 pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    if !exists(context, vhost, name) {
-        return Err(ApiError::not_found());
-    }
+    require_found(exists(context, vhost, name))?;
     let delete = SettingsCommand::DeletePolicy {
         scope: scope(context),
         vhost: vhost.to_owned(),
@@ -224,16 +222,9 @@ pub fn parameter_rows(topology: &Topology) -> Vec<Value> {
                 "value": values::from_amqp(value),
             })
         });
-    let limits = topology.vhost_table().names().filter_map(|vhost| {
-        let limits = limits::vhost_limits(topology.vhost_table().settings(vhost)?);
-        (!limits.is_empty()).then(|| {
-            json!({
-                "component": "vhost-limits",
-                "vhost": vhost,
-                "name": "limits",
-                "value": limits,
-            })
-        })
+    let limited = limits::limited_vhosts(topology).into_iter();
+    let limits = limited.map(|(vhost, value)| {
+        json!({"component": "vhost-limits", "vhost": vhost, "name": "limits", "value": value})
     });
     stored.chain(limits).collect()
 }
@@ -299,52 +290,43 @@ pub fn parameter_commands(
     if !COMPONENTS.contains(&component) {
         return Err(invalid(&format!("component {component} not found")));
     }
+    if component == "vhost-limits" {
+        let wanted = limits::parse(limits::VHOST_LIMITS, &JsonBody::nested(Some(value)))?;
+        let command = |(limit, value)| SettingsCommand::SetVhostLimit {
+            vhost: vhost.to_owned(),
+            limit,
+            value: Some(value),
+        };
+        return Ok(wanted.into_iter().map(command).collect());
+    }
     if component == UPSTREAMS
         && let Some(uri) = value.get("uri")
         && !(uri.is_string() || uri.is_array())
     {
         return Err(invalid(&format!("uri should be list, actually was {uri}")));
     }
+    let value = values::to_amqp(value)?;
     if component == COMPONENT {
-        ShovelDefinition::parse(name, &values::to_amqp(value)?)
-            .map_err(|reason| invalid(&reason))?;
+        ShovelDefinition::parse(name, &value).map_err(|reason| invalid(&reason))?;
     }
     match component {
-        UPSTREAMS => Upstream::parse(vhost, name, &values::to_amqp(value)?).map(drop),
-        UPSTREAM_SETS => set_members(name, &values::to_amqp(value)?).map(drop),
+        UPSTREAMS => Upstream::parse(vhost, name, &value).map(drop),
+        UPSTREAM_SETS => set_members(name, &value).map(drop),
         _ => Ok(()),
     }
     .map_err(|reason| invalid(&reason))?;
     match component {
-        TOPICS => Topic::read(name, &values::to_amqp(value)?).map(drop),
-        SUBSCRIPTIONS => Subscription::read(name, &values::to_amqp(value)?).map(drop),
+        TOPICS => Topic::read(name, &value).map(drop),
+        SUBSCRIPTIONS => Subscription::read(name, &value).map(drop),
         _ => Ok(()),
     }
     .map_err(|reason| invalid(&reason))?;
-    if component != "vhost-limits" {
-        return Ok(vec![SettingsCommand::PutParameter {
-            component: component.to_owned(),
-            vhost: vhost.to_owned(),
-            name: name.to_owned(),
-            value: values::to_amqp(value)?,
-        }]);
-    }
-    let value = JsonBody(value.as_object().cloned().unwrap_or_default());
-    let kinds = [
-        ("max-connections", LimitKind::Connections),
-        ("max-queues", LimitKind::Queues),
-    ];
-    let mut commands = Vec::new();
-    for (key, limit) in kinds {
-        if let Some(limit_value) = value.integer(key)? {
-            commands.push(SettingsCommand::SetVhostLimit {
-                vhost: vhost.to_owned(),
-                limit,
-                value: Some(limit_value),
-            });
-        }
-    }
-    Ok(commands)
+    Ok(vec![SettingsCommand::PutParameter {
+        component: component.to_owned(),
+        vhost: vhost.to_owned(),
+        name: name.to_owned(),
+        value,
+    }])
 }
 
 /// Checks that the caller may change a parameter, and returns whether it exists.
@@ -370,9 +352,7 @@ pub async fn delete_parameter(
     vhost: &str,
     name: &str,
 ) -> HandlerResult {
-    if !authorize_parameter_change(context, component, vhost, name)? {
-        return Err(ApiError::not_found());
-    }
+    require_found(authorize_parameter_change(context, component, vhost, name)?)?;
     let clear = |limit| SettingsCommand::SetVhostLimit {
         vhost: vhost.to_owned(),
         limit,
@@ -463,9 +443,7 @@ pub fn check_mutable(name: &str) -> Result<(), ApiError> {
 
 pub async fn delete_global(context: &Context, name: &str) -> HandlerResult {
     check_mutable(name)?;
-    if find_global(context, name).is_none() {
-        return Err(ApiError::not_found());
-    }
+    require_found(find_global(context, name).is_some())?;
     let name = name.to_owned();
     let delete = SettingsCommand::DeleteGlobal { name };
     context.change_settings(delete).await?;

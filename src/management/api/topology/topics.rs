@@ -7,10 +7,11 @@ use serde_json::{Value, json};
 
 use crate::api::node::node_query::NodeQuery;
 use crate::api::node::peers;
+use crate::api::queue::queue_settings::known_time;
 use crate::api::queue::queue_stats::{self, QueueLocation, QueueSummary};
 use crate::api::web::error::ApiError;
 use crate::api::web::list;
-use crate::api::{Api, ApiResponse, Context, HandlerResult};
+use crate::api::{Api, Context, HandlerResult};
 use leveret_api_types::rows::QueueSubscription;
 use leveret_base::Timestamp;
 use leveret_pubsub::push::DeliveryStats;
@@ -19,16 +20,6 @@ use leveret_topology::QueueRecord;
 
 /// The maximum number of subscriptions in one request to the other nodes.
 const ROWS_PER_CHUNK: usize = 500;
-
-/// Returns the virtual hosts that the request selects and whose objects the user may see.
-fn visible_vhosts(context: &Context) -> Vec<String> {
-    let wanted = context.vhost_filter();
-    let mut vhosts: Vec<String> =
-        context.read_topology(|all| all.vhost_table().names().map(str::to_owned).collect());
-    vhosts.retain(|vhost| wanted.as_ref().is_none_or(|wanted| wanted == vhost));
-    vhosts.retain(|vhost| context.can_see_objects_in(vhost));
-    vhosts
-}
 
 fn find_topic(context: &Context, vhost: &str, name: &str) -> Result<Topic, ApiError> {
     let topic = context.read_topology(|all| {
@@ -61,11 +52,6 @@ fn find_subscriptions(context: &Context, vhost: &str, prefix: &str) -> Vec<Liste
     })
 }
 
-/// Returns `None` for a record that was imported without this time.
-fn optional_time(time: Timestamp) -> Option<u64> {
-    Some(time.0).filter(|time| *time > 0)
-}
-
 fn topic_row(context: &Context, vhost: &str, topic: &Topic) -> Value {
     json!({
         "name": topic.name,
@@ -75,7 +61,7 @@ fn topic_row(context: &Context, vhost: &str, topic: &Topic) -> Value {
         "max_message_size": topic.size_max,
         "tags": topic.tags,
         "owner": topic.owner,
-        "created_at": optional_time(topic.created),
+        "created_at": known_time(topic.created),
         "subscriptions": find_subscriptions(context, vhost, &format!("{}/", topic.name)).len(),
     })
 }
@@ -83,7 +69,7 @@ fn topic_row(context: &Context, vhost: &str, topic: &Topic) -> Value {
 /// `GET /api/leveret/topics[/VHOST]`
 pub async fn list_topics(context: &Context) -> HandlerResult {
     let mut topics = Vec::new();
-    for vhost in visible_vhosts(context) {
+    for vhost in context.listed_vhosts() {
         context.read_topology(|topology| {
             let all = topology
                 .parameter_table()
@@ -93,11 +79,8 @@ pub async fn list_topics(context: &Context) -> HandlerResult {
         });
     }
     let name: fn(&(String, Topic)) -> (&str, &str) = |(vhost, topic)| (vhost, &topic.name);
-    let selection = list::select(&context.request, topics, name)?;
-    let rows = selection.rows.iter();
-    let rows = rows.map(|(vhost, topic)| topic_row(context, vhost, topic));
-    let body = selection.pending.finish(&context.request, rows.collect())?;
-    Ok(ApiResponse::Json(body))
+    let row = |(vhost, topic): (String, Topic)| topic_row(context, &vhost, &topic);
+    list::paged(&context.request, topics, name, row).await
 }
 
 /// `GET /api/leveret/topics/VHOST/TOPIC`
@@ -108,7 +91,7 @@ pub async fn get_topic(context: &Context, vhost: &str, name: &str) -> HandlerRes
 
 /// `GET /api/leveret/subscriptions[/VHOST]`
 pub async fn list_subscriptions(context: &Context) -> HandlerResult {
-    let vhosts = visible_vhosts(context);
+    let vhosts = context.listed_vhosts();
     let all = vhosts.iter();
     let all = all.flat_map(|vhost| find_subscriptions(context, vhost, ""));
     subscription_list(context, all.collect()).await
@@ -141,8 +124,7 @@ async fn subscription_list(context: &Context, all: Vec<ListedSubscription>) -> H
         let rows = subscription_rows(context, chunk).await;
         selection.pending.add(rows);
     }
-    let body = selection.pending.finish(&context.request, Vec::new())?;
-    Ok(ApiResponse::Json(body))
+    selection.pending.finish(&context.request, Vec::new())
 }
 
 async fn subscription_rows(context: &Context, all: &[ListedSubscription]) -> Vec<Value> {
@@ -224,7 +206,7 @@ fn subscription_row(
         "filter_policy_scope": if record.filters_body { "body" } else { "attributes" },
         "dead_letter_queue": record.dead_letter_queue,
         "owner": record.owner,
-        "created_at": optional_time(record.created),
+        "created_at": known_time(record.created),
         "queue": record.has_queue.then(|| record.queue_name()),
         "messages": backlog.map(|stats| stats.ready + stats.unsettled),
         "messages_ready": backlog.map(|stats| stats.ready),

@@ -10,7 +10,7 @@ use super::auth::{self, ApiUser};
 use super::list;
 use crate::api::{ApiError, ApiResponse, Context, HandlerResult};
 use leveret_core::{Broker, DirectClient, Principal};
-use leveret_topology::{SettingsCommand, Topology, TopologyCommand};
+use leveret_topology::{QueueRecord, SettingsCommand, Topology, TopologyCommand};
 
 impl Context {
     /// Copies the context, for work that continues after the response has started.
@@ -104,6 +104,16 @@ impl Context {
         self.read_topology(|topology| topology.has_vhost(vhost))
     }
 
+    pub(crate) fn has_user(&self, name: &str) -> bool {
+        self.read_topology(|topology| topology.user_table().user(name).is_some())
+    }
+
+    /// Returns a queue's record, or fails with 404.
+    pub(crate) fn find_queue(&self, vhost: &str, name: &str) -> Result<QueueRecord, ApiError> {
+        let record = self.read_topology(|topology| topology.queue(vhost, name).cloned());
+        record.ok_or_else(ApiError::not_found)
+    }
+
     pub(crate) fn vhost(&self) -> Option<&str> {
         self.vhost.as_deref()
     }
@@ -115,6 +125,19 @@ impl Context {
             .header("x-vhost")
             .filter(|name| !name.is_empty());
         self.vhost().or(header).map(str::to_owned)
+    }
+
+    /// Whether the request selects a virtual host for its list, and the user may see the objects in it.
+    pub(crate) fn lists_vhost(&self, vhost: &str) -> bool {
+        self.vhost_filter().is_none_or(|wanted| wanted == vhost) && self.can_see_objects_in(vhost)
+    }
+
+    /// Returns the virtual hosts for which [`Self::lists_vhost`] holds.
+    pub(crate) fn listed_vhosts(&self) -> Vec<String> {
+        let mut vhosts: Vec<String> = self
+            .read_topology(|topology| topology.vhost_table().names().map(str::to_owned).collect());
+        vhosts.retain(|vhost| self.lists_vhost(vhost));
+        vhosts
     }
 
     /// Responds with 200 and an object, restricted to the requested columns.

@@ -33,6 +33,12 @@ impl ApiError {
         self.reason.as_str().unwrap_or_default()
     }
 
+    /// Like [`Self::reason_text`], with single spaces in place of line breaks.
+    pub(crate) fn reason_line(&self) -> String {
+        let words: Vec<_> = self.reason_text().split_whitespace().collect();
+        words.join(" ")
+    }
+
     /// Creates an error with any status.
     pub fn new(status: StatusCode, error: &str, reason: impl Into<Value>) -> Self {
         Self {
@@ -90,6 +96,11 @@ impl ApiError {
         let (error, reason) = (self.error.clone(), self.reason.clone());
         json!(ErrorBody { error, reason }).to_string().into_bytes()
     }
+}
+
+/// Fails with 404 unless the requested object exists.
+pub fn require_found(exists: bool) -> Result<(), ApiError> {
+    exists.then_some(()).ok_or_else(ApiError::not_found)
 }
 
 impl From<BrokerError> for ApiError {

@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::request::ApiRequest;
+use super::response::{ApiResponse, HandlerResult};
 use super::row_filter::{self, Condition};
 use leveret_topology::Pattern;
 
@@ -305,11 +306,11 @@ impl PendingSteps {
         }
     }
 
-    /// Takes the last rendered rows, applies the pending steps, and builds the response body.
+    /// Takes the last rendered rows, applies the pending steps, and responds with the list.
     ///
     /// # Errors
     /// 400 if the page is out of range.
-    pub fn finish(mut self, request: &ApiRequest, rows: Vec<Value>) -> Result<Value, ApiError> {
+    pub fn finish(mut self, request: &ApiRequest, rows: Vec<Value>) -> HandlerResult {
         self.add(rows);
         let mut rows = self.rows;
         if !self.conditions.is_empty() {
@@ -324,11 +325,29 @@ impl PendingSteps {
                 rows = rows.into_iter().skip(from).take(page.size).collect();
             }
         }
-        match self.page {
-            Some(page) => Ok(page.envelope(request, (self.total, self.filtered), rows)),
-            None => Ok(rows.into_iter().map(|row| columns(request, row)).collect()),
-        }
+        Ok(ApiResponse::Json(match self.page {
+            Some(page) => page.envelope(request, (self.total, self.filtered), rows),
+            None => rows.into_iter().map(|row| columns(request, row)).collect(),
+        }))
     }
+}
+
+/// Responds with the requested part of a list whose rows need nothing from other nodes. `name` is as for [`select`].
+///
+/// # Errors
+/// 400 for invalid parameters.
+pub async fn paged<T>(
+    request: &ApiRequest,
+    objects: Vec<T>,
+    name: fn(&T) -> (&str, &str),
+    row: impl Fn(T) -> Value,
+) -> HandlerResult {
+    let mut chosen = select(request, objects, name)?;
+    for object in chosen.rows {
+        chosen.pending.add([row(object)]);
+        tokio::task::consume_budget().await;
+    }
+    chosen.pending.finish(request, Vec::new())
 }
 
 /// Filters and sorts a list that does not support pagination.

@@ -54,6 +54,31 @@ pub fn parameters(query: &str) -> HashMap<String, String> {
     pairs(query).collect()
 }
 
+/// Returns a numeric parameter, or `default_value` if it is absent.
+///
+/// # Errors
+/// 400 if it is not a number.
+pub fn number(
+    query: &HashMap<String, String>,
+    name: &str,
+    default_value: u64,
+) -> Result<u64, ApiError> {
+    let Some(text) = query.get(name) else {
+        return Ok(default_value);
+    };
+    let number = text.trim().parse();
+    number.map_err(|_| ApiError::bad_request(format!("{name} must be a number, not '{text}'")))
+}
+
+/// Fails with 400 unless AMQP can carry `text` as a name, a routing key or a property.
+pub fn check_short(what: &str, text: &str) -> Result<(), ApiError> {
+    if text.len() > usize::from(u8::MAX) {
+        let reason = format!("{what} is longer than 255 bytes");
+        return Err(ApiError::bad_request(reason));
+    }
+    Ok(())
+}
+
 impl ApiRequest {
     /// Returns the path segments, for route matching.
     pub fn segments(&self) -> Vec<&str> {
@@ -70,12 +95,7 @@ impl ApiRequest {
     /// # Errors
     /// 400 if it is not a number.
     pub fn number(&self, name: &str, default_value: u64, max: u64) -> Result<u64, ApiError> {
-        let Some(text) = self.parameter(name) else {
-            return Ok(default_value);
-        };
-        let number = text.trim().parse::<u64>();
-        let invalid = |_| ApiError::bad_request(format!("{name} must be a number, not '{text}'"));
-        number.map(|number| number.min(max)).map_err(invalid)
+        Ok(number(&self.query, name, default_value)?.min(max))
     }
 
     /// Whether a parameter is `true`.
@@ -169,6 +189,12 @@ impl JsonBody {
         })
     }
 
+    /// Copies a nested object. Anything else counts as an empty object.
+    pub fn nested(value: Option<&Value>) -> Self {
+        let object = value.and_then(Value::as_object);
+        Self(object.cloned().unwrap_or_default())
+    }
+
     /// Returns a value if it is present and not null.
     pub fn get(&self, key: &str) -> Option<&Value> {
         self.0.get(key).filter(|value| !value.is_null())
@@ -200,6 +226,18 @@ impl JsonBody {
             Some(Value::String(text)) => Ok(Some(text.clone())),
             Some(other) => Err(type_error("string", other)),
         }
+    }
+
+    /// Returns `routing_key`, which is empty if the field is absent. Fails with 400 if it is not a short string.
+    pub fn routing_key(&self) -> Result<String, ApiError> {
+        let routing_key = self.text("routing_key")?.unwrap_or_default();
+        check_short("routing key", &routing_key)?;
+        Ok(routing_key)
+    }
+
+    /// Like [`Self::flag`], with `None` for an absent field.
+    pub fn optional_flag(&self, key: &str) -> Result<Option<bool>, ApiError> {
+        self.get(key).map(|_| self.flag(key)).transpose()
     }
 
     /// Returns a boolean field, which may be written as a string. Defaults to `false`.

@@ -85,8 +85,7 @@ pub(crate) struct RefusedRow {
 
 impl fmt::Display for RefusedRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let words: Vec<_> = self.error.reason_text().split_whitespace().collect();
-        write!(f, "{}: {}", self.subject, words.join(" "))
+        write!(f, "{}: {}", self.subject, self.error.reason_line())
     }
 }
 

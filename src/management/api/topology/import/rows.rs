@@ -10,7 +10,7 @@ use crate::api::access::{permissions, users, vhosts};
 use crate::api::queue::queue_settings;
 use crate::api::topology::{bindings, policies};
 use crate::api::web::json as values;
-use crate::api::web::request::JsonBody;
+use crate::api::web::request::{JsonBody, check_short};
 use leveret_amqp::FieldTable;
 use leveret_amqp::value::{as_text, long_string};
 use leveret_base::SessionId;
@@ -34,12 +34,7 @@ fn text(row: &Row<'_>, key: &str) -> Result<String, ApiError> {
 
 /// Checks that AMQP can carry a name or a routing key.
 fn short(key: &str, text: String) -> Result<String, ApiError> {
-    match text.len() <= usize::from(u8::MAX) {
-        true => Ok(text),
-        false => Err(ApiError::bad_request(format!(
-            "{key} is longer than 255 bytes"
-        ))),
-    }
+    check_short(key, &text).map(|()| text)
 }
 
 fn name(row: &Row<'_>) -> Result<String, ApiError> {
@@ -47,15 +42,6 @@ fn name(row: &Row<'_>) -> Result<String, ApiError> {
         name if name.is_empty() => Err(ApiError::bad_request("name is empty")),
         name => short("name", name),
     }
-}
-
-fn object(value: Option<&Value>) -> JsonBody {
-    JsonBody(
-        value
-            .and_then(Value::as_object)
-            .cloned()
-            .unwrap_or_default(),
-    )
 }
 
 fn skip(planner: &mut ImportPlanner<'_>, row: &Row<'_>, reason: &str) -> RowResult {
@@ -105,11 +91,10 @@ pub fn user(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
 pub fn vhost(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
     let name = name(row)?;
     // Exports have a setting in the row, in its metadata, or in both.
-    let mut body = object(row.body.get("metadata"));
+    let mut body = JsonBody::nested(row.body.get("metadata"));
     let own = row.body.0.iter().filter(|(_, value)| !value.is_null());
     body.0
         .extend(own.map(|(key, value)| (key.clone(), value.clone())));
-    let flag = |key| body.get(key).map(|_| body.flag(key)).transpose();
     vhosts::check_vhost_limit(planner.options, &planner.trial, &name)?;
     let is_new = !planner.trial.has_vhost(&name);
     planner.set(SettingsCommand::PutVhost {
@@ -117,8 +102,8 @@ pub fn vhost(planner: &mut ImportPlanner<'_>, row: &Row<'_>) -> RowResult {
         description: body.text("description")?,
         tags: body.string_list("tags")?,
         default_queue_type: vhosts::validate_queue_type(body.text("default_queue_type")?)?,
-        tracing: flag("tracing")?,
-        protected: flag(vhosts::PROTECTED)?,
+        tracing: body.optional_flag("tracing")?,
+        protected: body.optional_flag(vhosts::PROTECTED)?,
     })?;
     if is_new {
         let defaults = &planner.options.vhost_defaults;
@@ -212,7 +197,7 @@ pub fn policy(
     let (name, vhost) = (text(row, "name")?, text(row, "vhost")?);
     let mut body = match scope {
         PolicyScope::User => JsonBody(row.body.0.clone()),
-        PolicyScope::Operator => object(row.body.get("value")),
+        PolicyScope::Operator => JsonBody::nested(row.body.get("value")),
     };
     if let Some(definition) = body.0.get_mut("definition").and_then(Value::as_object_mut)
         && definition.keys().any(|key| key.starts_with("ha-"))
