@@ -5,11 +5,12 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 
+use crate::api::link::shovels;
 use crate::api::message::history::SampleRanges;
 use crate::api::message::peek;
 use crate::api::node::node_query::NodeQuery;
 use crate::api::node::peers;
-use crate::api::queue::queue_stats::{self, QueueLocation};
+use crate::api::queue::queue_stats;
 use crate::api::topology::policies;
 use crate::api::web::auth::ApiUser;
 use crate::api::web::error::ApiError;
@@ -96,8 +97,7 @@ pub(super) fn context(api: &Arc<Api>, caller: ApiUser) -> Context {
 }
 
 async fn stats_of_queues(api: &Arc<Api>, queues: &[QueueRecord]) -> Vec<QueueStats> {
-    let locations: Vec<QueueLocation> = queues.iter().map(QueueLocation::from_record).collect();
-    let summary = queue_stats::collect(&context(api, ApiUser::operator()), &locations).await;
+    let summary = queue_stats::of_records(&context(api, ApiUser::operator()), queues).await;
     summary.into_iter().map(|summary| summary.stats).collect()
 }
 
@@ -112,14 +112,7 @@ async fn start_shovel(
     value: &Value,
 ) -> Result<(), ApiError> {
     let context = context(api, ApiUser::operator());
-    let defined = || {
-        context.read_topology(|topology| {
-            topology
-                .parameter_table()
-                .parameter(COMPONENT, vhost, name)
-                .cloned()
-        })
-    };
+    let defined = || shovels::stored(&context, vhost, name).ok();
     let before = defined();
     let commands = policies::parameter_commands(COMPONENT, vhost, name, value)?;
     for command in commands {
@@ -138,19 +131,10 @@ async fn start_shovel(
 
 async fn shovel_status(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Value> {
     let context = context(api, ApiUser::operator());
-    context.read_topology(|topology| {
-        topology
-            .parameter_table()
-            .parameter(COMPONENT, vhost, name)
-            .map(drop)
-    })?;
-    let responses = peers::query_all(&context, &NodeQuery::Shovels).await;
-    let mut rows = responses
+    shovels::stored(&context, vhost, name).ok()?;
+    let rows = peers::query_rows(&context, &NodeQuery::Shovels).await;
+    let mut rows = rows
         .into_iter()
-        .flat_map(|(.., rows)| match rows {
-            Value::Array(rows) => rows,
-            _ => Vec::new(),
-        })
         .filter(|row| row["vhost"] == vhost && row["name"] == name);
     // No node lists a shovel that is defined but has not started yet.
     Some(rows.next().unwrap_or_else(|| json!({"state": "starting"})))

@@ -21,7 +21,7 @@ mod statistics;
 mod topology;
 mod web;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -36,6 +36,7 @@ use axum::http::{
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 
+pub(super) use self::access::certificates::all as list_certificates;
 pub use self::access::keys::{
     ConfiguredAccessKey, KeyFormat, check_key_id, check_key_secret, store_configured_key,
 };
@@ -49,9 +50,7 @@ pub use self::internal::cluster_services;
 use self::link::migration;
 use self::message::history::SampleRanges;
 use self::node::events::ClusterEvents;
-pub(super) use self::node::operator::{
-    list_certificates, message_sizes, run_maintenance, send_cluster_request,
-};
+pub(super) use self::node::operator::{message_sizes, run_maintenance, send_cluster_request};
 use self::node::{events, health, peers};
 pub use self::options::ApiOptions;
 use self::queue::{disk_usage, head_timestamps};
@@ -78,6 +77,7 @@ use self::web::{audit, auth, body_limit, lease, request, routes};
 use super::NodeDescription;
 use super::host::ProcessHandle;
 use leveret_auth::Authentication;
+use leveret_base::NodeId;
 use leveret_base::text::percent_encode;
 use leveret_core::{Broker, ClaimedIdentity, LeaseStatus, alarm};
 use leveret_federation::Federation;
@@ -188,6 +188,13 @@ impl Api {
 
     fn read_topology<T>(&self, read: impl FnOnce(&Topology) -> T) -> T {
         self.node.topology().read(read)
+    }
+
+    fn node_names(&self) -> BTreeMap<NodeId, String> {
+        self.read_topology(|topology| {
+            let nodes = topology.members().nodes();
+            nodes.map(|node| (node.id, node.name.clone())).collect()
+        })
     }
 
     fn listeners(&self) -> impl Iterator<Item = Listener> + use<> {

@@ -23,7 +23,7 @@ fn days_per_unit(unit: &str) -> Option<u64> {
     }
 }
 
-pub fn check_expiration(context: &Context, within: &str, unit: &str) -> HandlerResult {
+pub async fn check_expiration(context: &Context, within: &str, unit: &str) -> HandlerResult {
     let count: u32 = within
         .parse()
         .map_err(|_| ApiError::bad_request(format!("Invalid expiration value: {within}")))?;
@@ -70,7 +70,7 @@ fn expiring(api: &Api, until_s: i64) -> Vec<Value> {
 }
 
 /// Returns every certificate of every listener, for the operator.
-pub fn all(api: &Api) -> Vec<ListenerCertificates> {
+pub(crate) fn all(api: &Api) -> Vec<ListenerCertificates> {
     let summaries = |infos: &[CertificateInfo]| {
         let rows = infos.iter().map(|one| CertificateSummary {
             subject: one.subject.clone(),

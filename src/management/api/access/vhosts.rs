@@ -58,8 +58,8 @@ async fn set_protected(context: &Context, name: &str, protected: bool) -> Handle
 /// Handles a request to start a virtual host on a node. There is nothing to do, because it runs as soon as it exists.
 pub async fn start(context: &Context, name: &str, node: &str) -> HandlerResult {
     require_found(context.has_vhost(name))?;
-    let nodes = crate::api::queue::queues::node_names(&context.api);
-    match nodes.iter().any(|(_, name)| name == node) {
+    let nodes = context.api.node_names();
+    match nodes.values().any(|name| name == node) {
         true => Ok(ApiResponse::NoContent),
         false => Err(ApiError::bad_request("unknown node")),
     }
@@ -233,7 +233,7 @@ pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Valu
 }
 
 fn node_states(context: &Context) -> Map<String, Value> {
-    let nodes = crate::api::queue::queues::node_names(&context.api);
+    let nodes = context.api.node_names();
     let unreachable = context.api.node.cluster.monitor().unreachable_nodes();
     let state = |id| {
         if unreachable.contains_key(&id) {

@@ -8,13 +8,12 @@ use std::sync::atomic::Ordering;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use super::channels;
 use crate::api::message::history::SampleRanges;
 use crate::api::node::node_query::NodeQuery;
 use crate::api::node::peers::{self, ClientFilter, ClientKey, ClientKind};
 use crate::api::statistics::samples::{BYTES, SampledObject, bytes};
 use crate::api::web::auth::UserOrigin;
-use crate::api::web::error::ApiError;
+use crate::api::web::error::{ApiError, require_allowed};
 use crate::api::web::json as values;
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use leveret_api_types::rows::{ConnectionName, ConnectionRow};
@@ -34,10 +33,6 @@ pub async fn all(context: &Context) -> HandlerResult {
 
 pub async fn channels(context: &Context) -> HandlerResult {
     peers::list_clients(context, ClientKind::Channels).await
-}
-
-pub async fn consumers(context: &Context) -> HandlerResult {
-    channels::list_consumers(context).await
 }
 
 /// Closes all connections of a user.
@@ -64,14 +59,9 @@ async fn show_one(context: &Context, what: ClientKind, name: &str) -> HandlerRes
 }
 
 pub async fn close(context: &Context, name: &str) -> HandlerResult {
-    let filter = ClientFilter {
-        name: Some(name.to_owned()),
-        ..ClientFilter::default()
-    };
-    let keys = peers::client_keys(context, ClientKind::Connections, &filter).await;
-    let key = keys.first().ok_or_else(ApiError::not_found)?;
-    check_may_close(context, key)?;
-    close_on_its_node(context, key).await;
+    let key = peers::client_named(context, ClientKind::Connections, name).await?;
+    check_may_close(context, &key)?;
+    close_on_its_node(context, &key).await;
     Ok(ApiResponse::NoContent)
 }
 
@@ -135,18 +125,13 @@ pub fn rows(api: &Api, wanted: &[(SessionId, u16)], ranges: SampleRanges) -> Vec
     .collect()
 }
 
-fn require(is_allowed: bool) -> Result<(), ApiError> {
-    let refusal = || ApiError::not_authorised("User not authorised to access object");
-    is_allowed.then_some(()).ok_or_else(refusal)
-}
-
 fn check_may_close(context: &Context, key: &ClientKey) -> Result<(), ApiError> {
-    require(context.caller.is_administrator() || key.belongs_to(&context.caller))
+    require_allowed(context.caller.is_administrator() || key.belongs_to(&context.caller))
 }
 
 /// Selects the connections of the users with this name. A caller that is not `privileged` may select only its own.
 fn user_filter(context: &Context, user: &str, privileged: bool) -> Result<ClientFilter, ApiError> {
-    require(privileged || user == context.caller.name)?;
+    require_allowed(privileged || user == context.caller.name)?;
     Ok(ClientFilter {
         user: Some(user.to_owned()),
         origin: (!privileged).then(|| context.caller.origin()),
@@ -261,13 +246,12 @@ pub fn apply_local_action(
 
 pub async fn list_for_user(context: &Context, user: &str) -> HandlerResult {
     let filter = user_filter(context, user, context.caller.is_monitor())?;
-    let names = crate::api::queue::queues::node_names(&context.api);
+    let names = context.api.node_names();
     let keys = peers::client_keys(context, ClientKind::Connections, &filter).await;
     let rows = keys.into_iter().map(|key| {
-        let node = names.iter().find(|(id, _)| *id == key.node);
         json!({
             "name": key.name,
-            "node": node.map(|(_, name)| name),
+            "node": names.get(&key.node),
             "user": key.user,
             "vhost": key.vhost,
         })

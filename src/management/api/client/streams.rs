@@ -9,7 +9,7 @@ use crate::api::message::history::SampleRanges;
 use crate::api::node::node_query::NodeQuery;
 use crate::api::node::peers::{self, ClientFilter, ClientKind};
 use crate::api::web::error::{ApiError, require_found};
-use crate::api::web::json as values;
+use crate::api::web::json::{self as values, elements};
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use leveret_client::ChannelRequest;
 use leveret_core::{StreamQuery, TrackingAction, TrackingResult};
@@ -64,13 +64,9 @@ pub async fn highest_lags(api: &Api) -> BTreeMap<(String, String), u64> {
         BTreeMap::new(),
     );
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    for row in rows.as_array().into_iter().flatten() {
-        for consumer in row["details"]["consumers"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|consumer| consumer["active"] == true)
-        {
+    for row in elements(&rows) {
+        let consumers = elements(&row["details"]["consumers"]);
+        for consumer in consumers.filter(|consumer| consumer["active"] == true) {
             let highest = lags
                 .entry((text(&row["connection"]["vhost"]), text(&consumer["stream"])))
                 .or_insert(0);
@@ -95,33 +91,16 @@ async fn details(context: &Context, protocol: &str, name: Option<&str>) -> Vec<V
         name: name.map(str::to_owned),
         ..peers::visibility_filter(context, context.vhost_filter())
     };
-    let responses = peers::query_all(
-        context,
-        &NodeQuery::ProtocolDetails {
-            protocol: protocol.to_owned(),
-            filter: filter.clone(),
-        },
-    )
-    .await;
-    responses
-        .into_iter()
-        .flat_map(|(.., rows)| rows.as_array().cloned().unwrap_or_default())
-        .collect()
+    let protocol = protocol.to_owned();
+    peers::query_rows(context, &NodeQuery::ProtocolDetails { protocol, filter }).await
 }
 
 /// `GET connections/NAME/sessions`
 pub async fn sessions_of(context: &Context, name: &str) -> HandlerResult {
     peers::find_client(context, ClientKind::Connections, name).await?;
-    let found = details(context, "AMQP 1-0", Some(name))
-        .await
-        .pop()
-        .unwrap_or_default();
-    context.list_response(
-        found["details"]["sessions"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default(),
-    )
+    let mut found = details(context, "AMQP 1-0", Some(name)).await;
+    let found = found.pop().unwrap_or_default();
+    context.list_response(elements(&found["details"]["sessions"]).cloned().collect())
 }
 
 /// `GET stream/connections[/VHOST]`
@@ -154,10 +133,7 @@ fn members(found: &Value, kind: &str) -> Vec<Value> {
         .map(|key| (key.to_owned(), connection[key].clone()))
         .into_iter()
         .collect();
-    let mut rows = found["details"][kind]
-        .as_array()
-        .cloned()
-        .unwrap_or_default();
+    let mut rows: Vec<Value> = elements(&found["details"][kind]).cloned().collect();
     for row in &mut rows {
         row["queue"] = json!({"name": row["stream"], "vhost": connection["vhost"]});
         (row["connection_details"], row["node"]) =

@@ -40,6 +40,7 @@ pub use self::findings::{FindingKind, Severity, StopObstacle};
 use self::survey::Survey;
 pub use self::trends::Trends;
 use crate::api::web::error::ApiError;
+use crate::api::web::json::elements;
 use crate::api::{Api, ApiResponse, Context, HandlerResult, leads};
 use leveret_api_types::doctor::{DoctorReport, OutageSummary};
 use leveret_base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
@@ -198,12 +199,8 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     found.extend(divergence::findings(checksums));
     let node_findings = reports
         .values()
-        .filter_map(|reports| reports["findings"].as_array());
-    found.extend(
-        node_findings
-            .flatten()
-            .filter_map(|one| Finding::deserialize(one).ok()),
-    );
+        .flat_map(|report| elements(&report["findings"]));
+    found.extend(node_findings.filter_map(|one| Finding::deserialize(one).ok()));
     // A node's own finding about a replica has more detail.
     let mut voters = findings::unusable_voters(&facts);
     voters.retain(|voter| {

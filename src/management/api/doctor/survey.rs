@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::findings::{ClusterFacts, ClusterMember, MemberFacts, SetFacts};
 use super::{Api, local_report};
 use crate::api::node::node_query::NodeQuery;
+use crate::api::web::json::elements;
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_topology::{Layout, NodeRecord};
 
@@ -69,10 +70,7 @@ pub async fn take(api: &Arc<Api>, threshold: Duration) -> Survey {
         .map(|(node, _)| cluster.reports().name_of(*node))
         .collect();
     let cut_links = reports.iter().flat_map(|(node, report)| {
-        let relayed = report["relayed"]
-            .as_array()
-            .into_iter()
-            .flatten()
+        let relayed = elements(&report["relayed"])
             .filter_map(Value::as_u64)
             .map(NodeId);
         relayed.map(|other| (other.min(*node), other.max(*node)))
@@ -133,7 +131,7 @@ pub async fn take(api: &Arc<Api>, threshold: Duration) -> Survey {
 
 /// Reads a list of set IDs.
 fn sets_in(list: &Value) -> BTreeSet<SetId> {
-    let ids = list.as_array().into_iter().flatten();
+    let ids = elements(list);
     ids.filter_map(|id| u32::try_from(id.as_u64()?).ok())
         .map(SetId)
         .collect()

@@ -6,56 +6,36 @@ use serde_json::{Value, json};
 
 use crate::api::node::node_query::NodeQuery;
 use crate::api::node::peers;
-use crate::api::web::error::ApiError;
-use crate::api::{Api, ApiResponse, Context, HandlerResult};
+use crate::api::{Api, Context, HandlerResult};
 use leveret_base::date_and_time;
 use leveret_federation::{LinkKind, LinkState, LinkView, defined_links};
 
 /// Lists the links, or with `/state/down` those that are neither starting nor running.
 pub async fn list_all(context: &Context) -> HandlerResult {
-    let responses = peers::query_all(context, &NodeQuery::FederationLinks).await;
-    let rows = responses
-        .iter()
-        .flat_map(|(.., rows)| rows.as_array().into_iter().flatten());
+    let mut rows = peers::query_rows(context, &NodeQuery::FederationLinks).await;
     // For a moment during a handover, two nodes may list a link or none.
     let mut listed = BTreeSet::new();
-    let mut rows: Vec<Value> = rows
-        .filter(|row| listed.insert(row["id"].to_string()))
-        .cloned()
-        .collect();
+    rows.retain(|row| listed.insert(row["id"].to_string()));
     let defined = context.read_topology(defined_links);
     let starting = defined
         .values()
         .map(|link| row(&context.api, &LinkView::starting(link)));
     rows.extend(starting.filter(|row| !listed.contains(&row["id"].to_string())));
-    let (wanted, only_down) = (
-        context.vhost_filter(),
-        context.path().ends_with(&["state", "down"]),
-    );
+    let only_down = context.path().ends_with(&["state", "down"]);
     rows.retain(|row| {
         let vhost = row["vhost"].as_str().unwrap_or_default();
-        wanted.as_ref().is_none_or(|wanted| wanted == vhost)
-            && context.can_see_objects_in(vhost)
-            && (!only_down || row["status"] == "error")
+        context.lists_vhost(vhost) && (!only_down || row["status"] == "error")
     });
     context.list_response(rows)
 }
 
 /// Restarts a link on whichever node runs it now.
 pub async fn restart(context: &Context, vhost: &str, id: &str) -> HandlerResult {
-    let responses = peers::query_all(
-        context,
-        &NodeQuery::RestartFederationLink {
-            vhost: vhost.to_owned(),
-            id: id.to_owned(),
-        },
-    )
-    .await;
-    responses
-        .iter()
-        .any(|(.., restarted)| restarted == true)
-        .then_some(ApiResponse::NoContent)
-        .ok_or_else(ApiError::not_found)
+    let request = NodeQuery::RestartFederationLink {
+        vhost: vhost.to_owned(),
+        id: id.to_owned(),
+    };
+    peers::restart_link(context, &request).await
 }
 
 /// Returns the status of the links on this node.

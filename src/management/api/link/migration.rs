@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use crate::api::internal::context;
 use crate::api::node::peers::{self, ClientFilter, ClientKind};
-use crate::api::queue::queue_stats::{self, QueueLocation};
+use crate::api::queue::queue_stats;
 use crate::api::topology::{import, no_effect, policies};
 use crate::api::web::auth::ApiUser;
 use crate::api::web::error::ApiError;
@@ -102,9 +102,8 @@ impl MigrationHost for Host {
         queues: &'a [QueueRecord],
     ) -> BoxFuture<'a, Option<Vec<QueueStats>>> {
         Box::pin(async move {
-            let locations: Vec<_> = queues.iter().map(QueueLocation::from_record).collect();
             let summaries =
-                queue_stats::collect(&context(&self.0, ApiUser::operator()), &locations).await;
+                queue_stats::of_records(&context(&self.0, ApiUser::operator()), queues).await;
             summaries
                 .into_iter()
                 .map(|summary| (!summary.unreachable).then_some(summary.stats))

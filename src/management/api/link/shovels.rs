@@ -8,8 +8,10 @@ use crate::api::node::node_query::NodeQuery;
 use crate::api::node::peers;
 use crate::api::topology::policies;
 use crate::api::web::error::ApiError;
+use crate::api::web::json::from_amqp;
 use crate::api::web::request::{JsonBody, quote};
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
+use leveret_amqp::AMQPValue;
 use leveret_api_types::shovels::{EndedShovel, RunningShovel, ShovelRow, ShovelRowState};
 use leveret_base::{Clock, Timestamp, WallClock, date_and_time};
 use leveret_shovel::{COMPONENT, FinishedShovel, ShovelState, ShovelView};
@@ -17,11 +19,7 @@ use leveret_topology::{ParameterKey, SettingsCommand};
 
 /// Returns a shovel's definition rather than its status, as RabbitMQ does.
 pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    let value = context.read_topology(|topology| {
-        let value = topology.parameter_table().parameter(COMPONENT, vhost, name);
-        value.map(crate::api::web::json::from_amqp)
-    });
-    let mut value = value.ok_or_else(ApiError::not_found)?;
+    let mut value = from_amqp(&stored(context, vhost, name)?);
     super::link_uris::hide_passwords(context, &mut value);
     context.object_response(json!({
         "component": COMPONENT,
@@ -32,7 +30,7 @@ pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
 }
 
 pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    defined(context, vhost, name)?;
+    stored(context, vhost, name)?;
     let delete = SettingsCommand::DeleteParameter {
         component: COMPONENT.to_owned(),
         vhost: vhost.to_owned(),
@@ -43,16 +41,12 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult
 }
 
 pub async fn restart_anywhere(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    defined(context, vhost, name)?;
+    stored(context, vhost, name)?;
     let request = NodeQuery::RestartShovel {
         vhost: vhost.to_owned(),
         name: name.to_owned(),
     };
-    let responses = peers::query_all(context, &request).await;
-    match responses.iter().any(|(.., restarted)| restarted == true) {
-        true => Ok(ApiResponse::NoContent),
-        false => Err(ApiError::not_found()),
-    }
+    peers::restart_link(context, &request).await
 }
 
 /// The body keys that turn a rewind request into a copy.
@@ -115,7 +109,7 @@ pub async fn start_copy(
     if dry_run {
         return Ok(name);
     }
-    if defined(context, vhost, &name).is_ok() && !is_terminated(context, vhost, &name).await {
+    if stored(context, vhost, &name).is_ok() && !is_terminated(context, vhost, &name).await {
         let reason = format!("queue '{queue}' is already being copied by the shovel '{name}'");
         return Err(ApiError::bad_request(reason));
     }
@@ -127,37 +121,24 @@ pub async fn start_copy(
 
 /// Whether a shovel has terminated, and so will not restart by itself soon.
 async fn is_terminated(context: &Context, vhost: &str, name: &str) -> bool {
-    let responses = peers::query_all(context, &NodeQuery::Shovels).await;
-    let mut rows = responses
-        .iter()
-        .flat_map(|(.., rows)| rows.as_array().into_iter().flatten());
+    let rows = peers::query_rows(context, &NodeQuery::Shovels).await;
+    let mut rows = rows.iter();
     rows.any(|row| row["vhost"] == vhost && row["name"] == name && row["state"] == "terminated")
 }
 
-fn defined(context: &Context, vhost: &str, name: &str) -> Result<(), ApiError> {
-    let defined = context.read_topology(|topology| {
-        topology
-            .parameter_table()
-            .parameter(COMPONENT, vhost, name)
-            .is_some()
+/// Returns a shovel's stored definition, or fails with 404.
+pub fn stored(context: &Context, vhost: &str, name: &str) -> Result<AMQPValue, ApiError> {
+    let value = context.read_topology(|topology| {
+        let parameters = topology.parameter_table();
+        parameters.parameter(COMPONENT, vhost, name).cloned()
     });
-    defined.then_some(()).ok_or_else(ApiError::not_found)
+    value.ok_or_else(ApiError::not_found)
 }
 
 pub async fn list_all(context: &Context) -> HandlerResult {
-    let wanted = context.vhost_filter();
-    let responses = peers::query_all(context, &NodeQuery::Shovels).await;
-    let rows = responses.into_iter().flat_map(|(.., rows)| match rows {
-        Value::Array(rows) => rows,
-        _ => Vec::new(),
-    });
-    let mut rows: Vec<Value> = rows.collect();
+    let mut rows = peers::query_rows(context, &NodeQuery::Shovels).await;
     rows.extend(starting_rows(&context.api, &rows));
-    let visible = |row: &Value| {
-        let vhost = row["vhost"].as_str().unwrap_or_default();
-        wanted.as_ref().is_none_or(|wanted| wanted == vhost) && context.can_see_objects_in(vhost)
-    };
-    rows.retain(visible);
+    rows.retain(|row| context.lists_vhost(row["vhost"].as_str().unwrap_or_default()));
     context.list_response(rows)
 }
 
@@ -194,12 +175,8 @@ fn starting_rows(api: &Api, running: &[Value]) -> Vec<Value> {
 
 /// `GET leveret/shovels/VHOST`: the results of shovels that have ended, newest first.
 pub async fn ended(context: &Context, vhost: &str) -> HandlerResult {
-    let responses = peers::query_all(context, &NodeQuery::EndedShovels).await;
-    let rows = responses.into_iter().flat_map(|(.., rows)| match rows {
-        Value::Array(rows) => rows,
-        _ => Vec::new(),
-    });
-    let mut rows: Vec<Value> = rows.filter(|row| row["vhost"] == vhost).collect();
+    let mut rows = peers::query_rows(context, &NodeQuery::EndedShovels).await;
+    rows.retain(|row| row["vhost"] == vhost);
     rows.sort_by_key(|row| std::cmp::Reverse(row["ended_at"].as_u64()));
     context.list_response(rows)
 }

@@ -190,8 +190,7 @@ async fn read_part(
                 .iter()
                 .filter(|member| !unreachable.contains_key(*member))
             {
-                let reply = peers::query_others(context, &request, Some(&[*member])).await;
-                if let Some((_, _, reply)) = reply.into_iter().next()
+                if let Some(reply) = peers::query_peer(context, *member, &request).await
                     && !reply.is_null()
                 {
                     response = reply;

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::trace::time;
+use crate::api::web::json::elements;
 use leveret_base::Timestamp;
 
 /// An event may be recorded up to this many milliseconds after it happened.
@@ -54,7 +55,7 @@ fn arrivals(event: &Value) -> Vec<(String, QueuedMessage)> {
     let message_ttl = properties["expiration"]
         .as_str()
         .and_then(|ms| ms.parse::<u64>().ok());
-    let queues = event["queues"].as_array().into_iter().flatten();
+    let queues = elements(&event["queues"]);
     let message = |queue: &str| {
         let queue_ttl = event["message_ttl"][queue].as_u64();
         let ttl = message_ttl

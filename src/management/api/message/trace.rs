@@ -14,7 +14,7 @@ use super::timeline;
 use crate::api::node::node_query::NodeQuery;
 use crate::api::node::peers;
 use crate::api::web::error::ApiError;
-use crate::api::web::json as values;
+use crate::api::web::json::{self as values, elements};
 use crate::api::web::time_parser;
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use leveret_api_types::messages::TracePage;
@@ -152,7 +152,7 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
     let (mut uids, mut queues) = (BTreeSet::new(), BTreeSet::new());
     for event in &published.events {
         uids.extend(event["uid"].as_str());
-        let to = event["queues"].as_array().into_iter().flatten();
+        let to = elements(&event["queues"]);
         queues.extend(to.chain([&event["queue"]]).filter_map(Value::as_str));
     }
     let (mut events, mut complete) = (Vec::new(), true);
@@ -181,11 +181,7 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
 
 /// Returns whether the caller may read one of the queues of an event, or its exchange if it has none.
 fn may_read(context: &Context, vhost: &str, event: &Value) -> bool {
-    let queues = event["queues"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .chain([&event["queue"]]);
+    let queues = elements(&event["queues"]).chain([&event["queue"]]);
     let mut resources = Vec::from_iter(queues.filter_map(Value::as_str).map(Resource::Queue));
     if resources.is_empty() {
         resources.push(Resource::Exchange(

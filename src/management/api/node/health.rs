@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::node_query::NodeQuery;
 use super::peers;
-use crate::api::access::certificates;
-use crate::api::web::error::ApiError;
+use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::list;
 use crate::api::{Api, ApiResponse, Context, HandlerResult, doctor};
 use leveret_base::SetId;
@@ -41,11 +40,9 @@ fn extend(row: &mut Value, extra: Value) {
 /// Fails with 503 and a health check body instead of the standard error body.
 pub fn failed(reason: &str, extra: Value) -> HandlerResult {
     let mut error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "failed", reason);
-    let mut row = Map::new();
-    row.insert("status".to_owned(), json!("failed"));
-    row.insert("reason".to_owned(), json!(reason));
-    row.extend(extra.as_object().cloned().unwrap_or_default());
-    error.custom_body = Some(Value::Object(row));
+    let mut row = json!({"status": "failed", "reason": reason});
+    extend(&mut row, extra);
+    error.custom_body = Some(row);
     Err(error)
 }
 
@@ -81,10 +78,6 @@ pub async fn topology_has_leader(context: &Context) -> HandlerResult {
         Some(_) => ok(json!({})),
         None => failed("The metadata store has no leader", json!({})),
     }
-}
-
-pub async fn certificates_expire(context: &Context, within: &str, unit: &str) -> HandlerResult {
-    certificates::check_expiration(context, within, unit)
 }
 
 pub async fn in_service(context: &Context) -> HandlerResult {
@@ -141,21 +134,12 @@ pub fn unavailable_reason(context: &Context) -> Option<String> {
     if is_out_of_service(context) {
         return Some(OUT_OF_SERVICE.to_owned());
     }
-    let problem = context
-        .node()
-        .cluster
-        .monitor()
-        .service_problem()
-        .map(|problem| problem.to_string());
+    let cluster = &context.node().cluster;
+    let problem = cluster.monitor().service_problem();
+    let apart = || Some(cluster.lifecycle().apart_reason()?.0);
     problem
-        .or_else(|| {
-            context
-                .node()
-                .cluster
-                .lifecycle()
-                .apart_reason()
-                .map(|(problem, _)| problem)
-        })
+        .map(|problem| problem.to_string())
+        .or_else(apart)
         .or_else(|| (!local_leaderless_sets(&context.api).is_empty()).then(|| NO_QUORUM.to_owned()))
 }
 
@@ -216,11 +200,7 @@ pub async fn watch_alarms(api: &Api) {
 }
 
 pub async fn alarms(context: &Context) -> HandlerResult {
-    let mut active = local_alarm_rows(&context.api);
-    let request = NodeQuery::Alarms;
-    for (_, _, response) in peers::query_others(context, &request, None).await {
-        active.extend(response.as_array().cloned().unwrap_or_default());
-    }
+    let active = peers::query_rows(context, &NodeQuery::Alarms).await;
     fail_if_any(&active, "There are alarms in effect in the cluster")
 }
 
@@ -380,9 +360,7 @@ pub async fn leaderless_in_matching(
 
 /// Checks for queues without a leader whose names match `pattern`, in one virtual host or in all.
 fn check_leaderless(context: &Context, vhost: Option<&str>, pattern: &str) -> HandlerResult {
-    if vhost.is_some_and(|vhost| !context.has_vhost(vhost)) {
-        return Err(ApiError::not_found());
-    }
+    require_found(vhost.is_none_or(|vhost| context.has_vhost(vhost)))?;
     let pattern = list::pattern(pattern, "")?;
     let local = local_leaderless_sets(&context.api).into_iter().map(SetId);
     let mut sets: Vec<SetId> = local.chain(context.api.doctor.leaderless_sets()).collect();

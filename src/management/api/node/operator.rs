@@ -1,21 +1,15 @@
-//! Control socket operations that are not part of the API: certificates, message sizes, membership and maintenance mode.
+//! Control socket operations that are not part of the API: message sizes, membership and maintenance mode.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::api::Api;
-use crate::api::access::certificates;
-use leveret_api_types::control::{ListenerCertificates, MessageSizeBucket};
+use leveret_api_types::control::MessageSizeBucket;
 use leveret_control::peer::control::{PeerRequest, PeerResponse};
 
 /// Moving a queue has its own deadlines, which add up to less than this.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(28);
-
-/// Certificates of the node's listeners.
-pub(crate) fn list_certificates(api: &Api) -> Vec<ListenerCertificates> {
-    certificates::all(api)
-}
 
 /// Returns this node's histogram of published message sizes, smallest bucket first.
 pub(crate) fn message_sizes(api: &Api) -> Vec<MessageSizeBucket> {

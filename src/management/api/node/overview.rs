@@ -14,6 +14,7 @@ use crate::api::message::history::{self, SampleRanges};
 use crate::api::web::auth::ApiUser;
 use crate::api::web::coverage;
 use crate::api::web::error::ApiError;
+use crate::api::web::json::elements;
 use crate::api::{Api, ApiResponse, Context, HandlerResult, Listener};
 use leveret_amqp::{AMQPValue, LongString};
 use leveret_base::ClusterLevel;
@@ -439,13 +440,8 @@ pub async fn overview(context: &Context) -> HandlerResult {
     let responses = peers::query_all(context, &request).await;
     for (_, _, overview) in &responses {
         history::add(&mut sums, &overview["sums"]);
-        listeners.extend(
-            overview["listeners"]
-                .as_array()
-                .cloned()
-                .unwrap_or_default(),
-        );
-        contexts.extend(overview["contexts"].as_array().cloned().unwrap_or_default());
+        listeners.extend(elements(&overview["listeners"]).cloned());
+        contexts.extend(elements(&overview["contexts"]).cloned());
     }
     if let Value::Object(lengths) = &mut sums["queue_totals"] {
         coverage::complete(

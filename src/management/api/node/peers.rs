@@ -28,9 +28,10 @@ use crate::api::queue::queue_stats;
 use crate::api::topology::exchanges;
 use crate::api::topology::topics;
 use crate::api::web::auth::{ApiUser, UserOrigin};
-use crate::api::web::error::ApiError;
+use crate::api::web::error::{ApiError, require_allowed, require_found};
+use crate::api::web::json::elements;
 use crate::api::web::list;
-use crate::api::{Api, Context, HandlerResult};
+use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use leveret_base::{NodeId, QueueId, SessionId, SetId};
 use leveret_control::ServiceTask;
 use leveret_http::http_runtime::spawn_on_http_runtime;
@@ -256,6 +257,29 @@ pub async fn query_all(context: &Context, request: &NodeQuery) -> Vec<(NodeId, S
     responses
 }
 
+/// Returns the rows of all nodes, for a request whose response is a list.
+pub async fn query_rows(context: &Context, request: &NodeQuery) -> Vec<Value> {
+    let responses = query_all(context, request).await.into_iter();
+    let rows = responses.flat_map(|(.., rows)| match rows {
+        Value::Array(rows) => rows,
+        _ => Vec::new(),
+    });
+    rows.collect()
+}
+
+/// Asks all nodes to restart a link. Fails with 404 if none of them runs it.
+pub async fn restart_link(context: &Context, request: &NodeQuery) -> HandlerResult {
+    let responses = query_all(context, request).await;
+    require_found(responses.iter().any(|(.., restarted)| restarted == true))?;
+    Ok(ApiResponse::NoContent)
+}
+
+/// Returns the response of one other node, if it sends one.
+pub async fn query_peer(context: &Context, node: NodeId, request: &NodeQuery) -> Option<Value> {
+    let mut responses = query_others(context, request, Some(&[node])).await;
+    responses.pop().map(|(.., response)| response)
+}
+
 /// Returns the node that the `node` parameter names, or this node by default.
 ///
 /// # Errors
@@ -290,10 +314,7 @@ pub async fn query_node(
 ) -> Result<Value, ApiError> {
     let response = match node == context.node().cluster.node() {
         true => Some(handle_request(&context.api, request).await),
-        false => {
-            let mut responses = query_others(context, request, Some(&[node])).await;
-            responses.pop().map(|(_, _, response)| response)
-        }
+        false => query_peer(context, node, request).await,
     };
     match response {
         Some(Value::Null) => Err(ApiError::bad_request(
@@ -331,7 +352,7 @@ pub async fn client_keys(
     });
     let mut keys = local;
     for (node, _, response) in query_others(context, &request, None).await {
-        let rows = response.as_array().into_iter().flatten();
+        let rows = elements(&response);
         keys.extend(rows.filter_map(|row| ClientKey::from_json(row, node)));
     }
     keys
@@ -402,16 +423,21 @@ pub async fn find_client(
     kind: ClientKind,
     name: &str,
 ) -> Result<ClientKey, ApiError> {
+    let key = client_named(context, kind, name).await?;
+    require_allowed(context.caller.is_monitor() || key.belongs_to(&context.caller))?;
+    Ok(key)
+}
+
+/// Finds any user's connection or channel by name, or fails with 404.
+pub async fn client_named(
+    context: &Context,
+    kind: ClientKind,
+    name: &str,
+) -> Result<ClientKey, ApiError> {
     let filter = ClientFilter {
         name: Some(name.to_owned()),
         ..ClientFilter::default()
     };
     let key = client_keys(context, kind, &filter).await.into_iter().next();
-    let key = key.ok_or_else(ApiError::not_found)?;
-    match context.caller.is_monitor() || key.belongs_to(&context.caller) {
-        true => Ok(key),
-        false => Err(ApiError::not_authorised(
-            "User not authorised to access object",
-        )),
-    }
+    key.ok_or_else(ApiError::not_found)
 }

@@ -174,6 +174,12 @@ pub async fn collect(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSu
     all
 }
 
+/// Like [`collect`], for the queues that these records describe.
+pub async fn of_records(context: &Context, records: &[QueueRecord]) -> Vec<QueueSummary> {
+    let locations: Vec<QueueLocation> = records.iter().map(QueueLocation::from_record).collect();
+    collect(context, &locations).await
+}
+
 async fn collect_once(context: &Context, queues: &[QueueLocation]) -> Vec<QueueSummary> {
     let api = &context.api;
     let mut all = vec![QueueSummary::default(); queues.len()];
@@ -292,14 +298,7 @@ async fn fetch_remote(
             rows: wanted.collect(),
             ranges: context.ranges,
         };
-        let responses = peers::query_others(context, &request, Some(&[node])).await;
-        (
-            rows,
-            responses
-                .into_iter()
-                .next()
-                .map(|(_, _, response)| response),
-        )
+        (rows, peers::query_peer(context, node, &request).await)
     });
     for (rows, response) in futures_util::future::join_all(requests).await {
         for (n, (at, _)) in rows.iter().enumerate() {

@@ -3,7 +3,7 @@
 //! The cost of a page depends on its size, even with 20,000 queues. A list holds only IDs and names until it has been filtered, sorted and
 //! paginated. The remaining rows are rendered [`ROWS_PER_CHUNK`] at a time, and a long unpaginated list is rendered as it is sent.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use futures_util::stream;
@@ -20,7 +20,7 @@ use crate::api::web::error::ApiError;
 use crate::api::web::request::check_short;
 use crate::api::web::row_filter::Condition;
 use crate::api::web::{json as values, list};
-use crate::api::{Api, ApiResponse, Context, HandlerResult, Rows, put_response};
+use crate::api::{ApiResponse, Context, HandlerResult, Rows, put_response};
 use leveret_api_types::rows::{
     ConsumerRow, QueueConsumerTags, QueueCounts, QueueDetails, QueueReplicas, QueueRow,
     QueueStatistics,
@@ -254,11 +254,7 @@ async fn render_rows(context: &Context, detail: &DetailLevel, queues: &[QueueId]
         records.cloned().collect()
     });
     let summaries = match detail.totals {
-        true => {
-            let locations: Vec<QueueLocation> =
-                records.iter().map(QueueLocation::from_record).collect();
-            queue_stats::collect(context, &locations).await
-        }
+        true => queue_stats::of_records(context, &records).await,
         false => vec![QueueSummary::default(); records.len()],
     };
     let placements = Placements::load(context);
@@ -280,7 +276,7 @@ async fn render_rows(context: &Context, detail: &DetailLevel, queues: &[QueueId]
 
 /// The leader and members of each broker set, looked up once per chunk.
 struct Placements {
-    names: Vec<(NodeId, String)>,
+    names: BTreeMap<NodeId, String>,
     /// The names of unreachable nodes.
     unreachable: Vec<String>,
     sets: HashMap<SetId, (Option<String>, Vec<String>)>,
@@ -290,7 +286,7 @@ impl Placements {
     /// Looks up all broker sets. For a set without a local replica, the preferred leader is assumed to lead, unless the set is
     /// unavailable.
     fn load(context: &Context) -> Self {
-        let names = node_names(&context.api);
+        let names = context.api.node_names();
         let cluster = &context.node().cluster;
         let (records, unavailable): (Vec<_>, _) = cluster.topology().read(|topology| {
             (
@@ -346,17 +342,9 @@ impl Placements {
     }
 }
 
-/// Node names by id.
-pub fn node_names(api: &Api) -> Vec<(NodeId, String)> {
-    api.read_topology(|topology| {
-        let nodes = topology.members().nodes();
-        nodes.map(|node| (node.id, node.name.clone())).collect()
-    })
-}
-
-fn name_of(names: &[(NodeId, String)], id: NodeId) -> String {
-    let known = names.iter().find(|(known, _)| *known == id);
-    known.map_or_else(|| format!("node-{id}"), |(_, name)| name.clone())
+fn name_of(names: &BTreeMap<NodeId, String>, id: NodeId) -> String {
+    let known = names.get(&id).cloned();
+    known.unwrap_or_else(|| format!("node-{id}"))
 }
 
 fn base_row(placements: &Placements, record: &QueueRecord, reachable: bool) -> QueueRow {
@@ -510,8 +498,8 @@ pub async fn declare(context: &Context, vhost: &str, name: &str) -> HandlerResul
     check_short("queue name", name)?;
     let body = context.request.object()?;
     if let Some(node) = body.text("node")? {
-        let names = node_names(&context.api);
-        if !names.iter().any(|(_, known)| *known == node) {
+        let names = context.api.node_names();
+        if !names.values().any(|known| *known == node) {
             return Err(ApiError::bad_request(format!("no such node: {node}")));
         }
     }

@@ -3,7 +3,6 @@
 
 use serde_json::{Value, json};
 
-use super::queues;
 use crate::api::web::error::ApiError;
 use crate::api::{Context, HandlerResult};
 use leveret_topology::QueueRecord;
@@ -22,11 +21,7 @@ pub async fn refuse_replica_change(_: &Context) -> HandlerResult {
 /// Returns one row per member. Only the local replica's indexes are known, plus each follower's last index if this node is the leader.
 fn rows(context: &Context, record: &QueueRecord) -> Vec<Value> {
     let cluster = &context.node().cluster;
-    let names = queues::node_names(&context.api);
-    let name = |id| {
-        let known = names.iter().find(|(known, _)| *known == id);
-        known.map(|(_, name)| name.clone())
-    };
+    let names = context.api.node_names();
     let set = cluster
         .topology()
         .read(|topology| topology.members().set(record.set()).cloned());
@@ -53,7 +48,7 @@ fn rows(context: &Context, record: &QueueRecord) -> Vec<Value> {
                 .and_then(|(_, last)| *last),
         };
         json!({
-            "Node Name": name(*id),
+            "Node Name": names.get(id),
             "Raft State": state,
             "Membership": "voter",
             "Last Log Index": last,

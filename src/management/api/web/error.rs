@@ -103,6 +103,12 @@ pub fn require_found(exists: bool) -> Result<(), ApiError> {
     exists.then_some(()).ok_or_else(ApiError::not_found)
 }
 
+/// Fails with 401 unless the user may access the requested object.
+pub fn require_allowed(is_allowed: bool) -> Result<(), ApiError> {
+    let refusal = || ApiError::not_authorised("User not authorised to access object");
+    is_allowed.then_some(()).ok_or_else(refusal)
+}
+
 impl From<BrokerError> for ApiError {
     fn from(error: BrokerError) -> Self {
         match error.code {

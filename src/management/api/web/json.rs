@@ -60,6 +60,11 @@ fn convert(value: &Value, depth: usize) -> Result<AMQPValue, ApiError> {
     })
 }
 
+/// Returns the elements of an array. Any other value has none.
+pub fn elements(value: &Value) -> std::slice::Iter<'_, Value> {
+    value.as_array().map_or(&[][..], Vec::as_slice).iter()
+}
+
 /// Returns the bytes as a string if they are UTF-8, and as base64 otherwise.
 pub fn text_or_base64(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {

@@ -8,8 +8,8 @@ use std::array;
 use std::pin::Pin;
 
 use super::error::ApiError;
-use crate::api::access::{keys, limits, logins, permissions, users, vhosts};
-use crate::api::client::{connections, mqtt, streams};
+use crate::api::access::{certificates, keys, limits, logins, permissions, users, vhosts};
+use crate::api::client::{channels, connections, mqtt, streams};
 use crate::api::link::{federation, migration, shovels};
 use crate::api::message::{message_actions, message_keys, messages, peek, receipts, trace};
 use crate::api::node::{balance, configuration, events, health, log, nodes, overview, sets, tier};
@@ -119,7 +119,7 @@ const TABLE: &[ApiRoute] = table! {
     "health/checks/node-is-quorum-critical": GET Any health::quorum_critical();
     "health/checks/port-listener/*": GET Any health::port(port);
     "health/checks/protocol-listener/*": GET Any health::protocols(names);
-    "health/checks/certificate-expiration/*/*": GET Any health::certificates_expire(within, unit);
+    "health/checks/certificate-expiration/*/*": GET Any certificates::check_expiration(within, unit);
     "health/checks/metadata-store/initialized": GET Any health::topology_has_leader();
     "health/checks/metadata-store/initialized/with-data": GET Any health::topology_has_leader();
     "health/checks/quorum-queues-without-elected-leaders/all-vhosts": GET Any health::leaderless();
@@ -196,8 +196,8 @@ const TABLE: &[ApiRoute] = table! {
         GET Any bindings::one(vhost, source, kind, destination, key),
         DELETE Any "unbind" bindings::unbind(vhost, source, kind, destination, key);
 
-    "consumers": GET Any connections::consumers();
-    "consumers/{v}": GET Vhost connections::consumers();
+    "consumers": GET Any channels::list_consumers();
+    "consumers/{v}": GET Vhost channels::list_consumers();
     "connections": GET Any connections::all();
     "connections/username/*" "connections of user {2}":
         GET Any connections::list_for_user(user), DELETE Any "close" connections::close_for_user(user);
