@@ -19,6 +19,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{Method, Request as HttpRequest, Response, StatusCode, header};
+use bytes::Bytes;
 use futures_util::{Stream, stream};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -206,6 +207,12 @@ fn error_response(status: StatusCode, error: &str, reason: &str) -> Response<Bod
     json_response(status, &ErrorBody { error, reason })
 }
 
+/// Reads a request's body. One that is incomplete or too large counts as empty.
+async fn read_body(request: HttpRequest<Body>) -> Bytes {
+    let body = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await;
+    body.unwrap_or_default()
+}
+
 async fn handle(State(shared): State<Arc<Shared>>, request: HttpRequest<Body>) -> Response<Body> {
     // The request has a task of its own, so that it can outlive its client for a short time and reach the audit log.
     let (supervisor, (_connected, disconnected)) = (shared.supervisor.clone(), client_presence());
@@ -237,18 +244,13 @@ async fn control_response(
         return shared.log(query);
     }
     if let Some(verb) = path.strip_prefix("/control/wish/") {
-        let body = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await;
-        let body = body.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        return shared.run_command(verb, body.unwrap_or_default()).await;
+        let body = String::from_utf8_lossy(&read_body(request).await).into_owned();
+        return shared.run_command(verb, body).await;
     }
-    let (phase, api) = {
-        let state = shared.state.lock();
-        (state.0, state.1.clone())
-    };
+    let (phase, api) = shared.state.lock().clone();
     match api {
         Some(api) if path == "/control/authenticate" && request.method() == Method::POST => {
-            let body = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await;
-            let body = body.unwrap_or_default();
+            let body = read_body(request).await;
             let login: AuthenticateRequest = serde_json::from_slice(&body).unwrap_or_default();
             match api::authenticates(&api, &login.user, &login.password).await {
                 true => json_response(StatusCode::OK, &json!({"status": "ok"})),
@@ -256,9 +258,8 @@ async fn control_response(
             }
         }
         Some(api) if path == "/control/members/forget" => {
-            let body = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await;
-            let ForgetRequest { node } =
-                serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
+            let body = read_body(request).await;
+            let ForgetRequest { node } = serde_json::from_slice(&body).unwrap_or_default();
             let audit_text = format!("forget node {}", Name(&node));
             let forgotten = into_result(
                 api::send_cluster_request(&api, PeerRequest::Forget { node }, disconnected).await,
@@ -266,8 +267,7 @@ async fn control_response(
             audited_response(&audit_text, forgotten.map(drop))
         }
         Some(api) if path == "/control/cluster" => {
-            let body = axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await;
-            let encoded = body.unwrap_or_default();
+            let encoded = read_body(request).await;
             let Ok(peer_request) = PeerRequest::decode(&encoded) else {
                 return error_response(
                     StatusCode::BAD_REQUEST,
@@ -298,7 +298,7 @@ async fn control_response(
         Some(api) => match path.strip_prefix("/control/maintenance/") {
             Some(action) => {
                 // Drain the body. Closing a connection with unread bytes gives the client a broken pipe.
-                drop(axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX).await);
+                drop(read_body(request).await);
                 audited_response(
                     &format!("{action} the node"),
                     api::run_maintenance(&api, action).await,

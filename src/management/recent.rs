@@ -106,16 +106,7 @@ impl<T: Clone> RecentBuffer<T> {
     /// Returns all buffered items.
     #[must_use]
     pub fn all(&self) -> RecentItems<T> {
-        let started_at = self.started_at;
-        self.after(
-            RecentCursor {
-                started_at,
-                next: 0,
-            },
-            |_| true,
-            usize::MAX,
-            true,
-        )
+        self.last(|_| true, usize::MAX)
     }
 
     /// Returns the last `count` matching items.
@@ -133,14 +124,12 @@ impl<T: Clone> RecentBuffer<T> {
         }
     }
 
-    /// Returns the next `count` matching items after `cursor`. A cursor from another run of the process starts at the beginning. With
-    /// `ignore_missed`, evicted items are not counted.
+    /// Returns the next `count` matching items after `cursor`. A cursor from another run of the process starts at the beginning.
     pub fn after(
         &self,
         cursor: RecentCursor,
         is_match: impl Fn(&T) -> bool,
         count: usize,
-        ignore_missed: bool,
     ) -> RecentItems<T> {
         let buffer = self.buffer.lock();
         let end = buffer.first + buffer.items.len() as u64;
@@ -163,7 +152,7 @@ impl<T: Clone> RecentBuffer<T> {
         RecentItems {
             items,
             cursor: self.cursor(next),
-            missed: if ignore_missed { 0 } else { from - wanted },
+            missed: from - wanted,
         }
     }
 
@@ -196,24 +185,19 @@ mod test {
         for one in 0..2 {
             recent.add(one, 1);
         }
-        let page = recent.after(cursor, |_| true, 1, false);
+        let page = recent.after(cursor, |_| true, 1);
         assert_eq!(numbers(&page), (&[0][..], 0));
         for one in 2..6 {
             recent.add(one, 1);
         }
-        let page = recent.after(page.cursor, |one| one % 2 == 1, 9, false);
+        let page = recent.after(page.cursor, |one| one % 2 == 1, 9);
         assert_eq!(numbers(&page), (&[3, 5][..], 2));
-        assert!(
-            recent
-                .after(page.cursor, |_| true, 9, false)
-                .items
-                .is_empty()
-        );
+        assert!(recent.after(page.cursor, |_| true, 9).items.is_empty());
         assert_eq!(recent.last(|_| true, 2).items, [4, 5]);
         let text = page.cursor.to_string();
         assert_eq!(text.parse(), Ok(page.cursor));
         let older = "1-99".parse().unwrap();
-        assert_eq!(recent.after(older, |_| true, 9, true).items, [3, 4, 5]);
+        assert_eq!(recent.after(older, |_| true, 9).items, [3, 4, 5]);
         for invalid in ["", "1", "-", "a-1", "1-2-3"] {
             assert_eq!(invalid.parse::<RecentCursor>(), Err(()), "{invalid}");
         }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -20,7 +21,7 @@ use super::node_query::NodeQuery;
 use crate::api::web::error::ApiError;
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use crate::recent::{RecentBuffer, RecentCursor, RecentItems};
-use leveret_base::{Clock, NodeId, SetId, Timestamp, WallClock};
+use leveret_base::{Clock, NodeId, SetId, WallClock};
 use leveret_control::format_sets;
 use leveret_core::deadline::allow_wait;
 use leveret_topology::PolicyScope;
@@ -36,9 +37,10 @@ const STREAM_MAX: Duration = Duration::from_secs(600);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A change in the cluster's state.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ClusterEvent {
-    at: Timestamp,
+    /// Milliseconds since the epoch.
+    time: u64,
     /// `node`, `alarm`, `leader` or `policy`.
     kind: String,
     /// The subject of the event.
@@ -54,22 +56,6 @@ pub struct ClusterEvents(RecentBuffer<ClusterEvent>);
 impl Default for ClusterEvents {
     fn default() -> Self {
         Self(RecentBuffer::new(EVENTS_MAX, EVENT_BYTES_MAX))
-    }
-}
-
-impl ClusterEvent {
-    fn to_json(&self) -> Value {
-        json!({"time": self.at.0, "kind": self.kind, "about": self.about, "what": self.what})
-    }
-
-    fn from_json(value: &Value) -> Option<Self> {
-        let text = |key: &str| value[key].as_str().map(str::to_owned);
-        Some(Self {
-            at: Timestamp(value["time"].as_u64()?),
-            kind: text("kind")?,
-            about: text("about")?,
-            what: text("what")?,
-        })
     }
 }
 
@@ -227,7 +213,7 @@ fn policies(api: &Api) -> BTreeMap<PolicyKey, String> {
 pub async fn record_events(api: &Arc<Api>) {
     copy_from_peers(api).await;
     api.events.add(ClusterEvent {
-        at: WallClock.now(),
+        time: WallClock.now().0,
         kind: "node".to_owned(),
         about: api.names.node.clone(),
         what: "started".to_owned(),
@@ -243,11 +229,11 @@ pub async fn record_events(api: &Arc<Api>) {
         let newer = topology.version();
         let current = ClusterState::capture(api, &last, newer != version);
         version = newer;
-        let at = WallClock.now();
+        let time = WallClock.now().0;
         for (kind, about, what) in current.changes(&last) {
             let kind = kind.to_owned();
             api.events.add(ClusterEvent {
-                at,
+                time,
                 kind,
                 about,
                 what,
@@ -260,11 +246,9 @@ pub async fn record_events(api: &Arc<Api>) {
 /// Initialises the history with the longest one that a peer has.
 async fn copy_from_peers(api: &Api) {
     let responses = api.node.cluster.ask_peers(&NodeQuery::Events, None).await;
-    let histories = responses.into_iter().filter_map(|response| {
-        let value = response.answer?;
-        let events = value.as_array()?.iter().filter_map(ClusterEvent::from_json);
-        Some(events.collect::<Vec<_>>())
-    });
+    let histories = responses
+        .into_iter()
+        .filter_map(|response| Vec::<ClusterEvent>::deserialize(response.answer?).ok());
     for event in histories.max_by_key(Vec::len).unwrap_or_default() {
         api.events.add(event);
     }
@@ -272,8 +256,7 @@ async fn copy_from_peers(api: &Api) {
 
 /// Returns all events that this node has recorded.
 pub fn local_events(api: &Api) -> Value {
-    let all = api.events.0.all().items;
-    all.iter().map(ClusterEvent::to_json).collect()
+    json!(api.events.0.all().items)
 }
 
 /// `GET /api/leveret/events?after=&wait=&count=`
@@ -299,7 +282,7 @@ pub async fn get_events(context: &Context) -> HandlerResult {
     }
     let events = &api.events.0;
     let fetch = || match after {
-        Some(mark) => events.after(mark, |_| true, count, false),
+        Some(mark) => events.after(mark, |_| true, count),
         None => events.last(|_| true, count),
     };
     let mut news = fetch();
@@ -311,7 +294,7 @@ pub async fn get_events(context: &Context) -> HandlerResult {
         }
     }
     Ok(ApiResponse::Json(json!({
-        "items": news.items.iter().map(ClusterEvent::to_json).collect::<Value>(),
+        "items": news.items,
         "next": news.cursor.to_string(),
         "missed": news.missed,
     })))
@@ -320,7 +303,7 @@ pub async fn get_events(context: &Context) -> HandlerResult {
 /// Formats events as Server-Sent Events, with the cursor that follows them as their ID.
 fn format_sse(news: &RecentItems<ClusterEvent>) -> String {
     let events = news.items.iter();
-    let events = events.map(|event| format!("id: {}\ndata: {}\n\n", news.cursor, event.to_json()));
+    let events = events.map(|event| format!("id: {}\ndata: {}\n\n", news.cursor, json!(event)));
     events.collect()
 }
 
@@ -342,7 +325,7 @@ fn event_stream(api: Arc<Api>, after: Option<RecentCursor>) -> crate::api::BodyS
                 _ = tokio::time::timeout_at(due, api.events.0.wait_for_items(mark)) => {}
                 () = api.node.supervisor.stopping() => return None,
             }
-            let news = api.events.0.after(mark, |_| true, 1, false);
+            let news = api.events.0.after(mark, |_| true, 1);
             let text = match news.items.is_empty() {
                 true if Instant::now() >= end => return None,
                 true => ":\n\n".to_owned(),

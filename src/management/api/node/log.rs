@@ -88,7 +88,7 @@ pub async fn local_lines(api: &Api, query: &LogQuery) -> Value {
     let mut missed = 0;
     loop {
         let news = match mark {
-            Some(mark) => lines.after(mark, is_match, count, false),
+            Some(mark) => lines.after(mark, is_match, count),
             None => lines.last(is_match, count),
         };
         missed += news.missed;

@@ -260,9 +260,7 @@ impl Samples {
         for (name, meter) in api.node.meters.vhosts() {
             let mut sum = [0; LENGTHS.len()];
             for in_set in led.iter().filter_map(|set| lengths.get(&name)?.get(set)) {
-                sum.iter_mut()
-                    .zip(in_set)
-                    .for_each(|(sum, one)| *sum += one);
+                add_columns(&mut sum, *in_set);
             }
             let values = [
                 &messages(&meter.counts.read())[..],
@@ -328,10 +326,7 @@ impl Samples {
                     let values = queue_values(flow, stats);
                     if partitioned {
                         state.record(SampledObject::Part(*queue, set), &values, time);
-                        let sum = partition_sums.entry(*queue).or_default();
-                        sum.iter_mut()
-                            .zip(values)
-                            .for_each(|(sum, one)| *sum += one);
+                        add_columns(partition_sums.entry(*queue).or_default(), values);
                     } else {
                         state.record(SampledObject::Queue(*queue), &values, time);
                     }
@@ -487,14 +482,15 @@ pub fn leads(handle: &SetHandle) -> bool {
     handle.group().is_none_or(|group| group.is_leader())
 }
 
-fn add_lengths(sum: &mut [u64; 3], stats: &QueueStats) {
-    let ready = stats.ready;
-    for (sum, value) in sum
-        .iter_mut()
-        .zip([ready + stats.unsettled, ready, stats.unsettled])
-    {
+fn add_columns<const N: usize>(sum: &mut [u64; N], values: [u64; N]) {
+    for (sum, value) in sum.iter_mut().zip(values) {
         *sum += value;
     }
+}
+
+fn add_lengths(sum: &mut [u64; 3], stats: &QueueStats) {
+    let (ready, unsettled) = (stats.ready, stats.unsettled);
+    add_columns(sum, [ready + unsettled, ready, unsettled]);
 }
 
 /// Returns the message counts, by virtual host, of the queues that this node leads.

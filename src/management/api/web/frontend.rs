@@ -88,20 +88,19 @@ impl FrontendOptions {
 
     /// Redirects to the prefix followed by `/`, because the UI uses relative paths.
     fn redirect_to_root(&self) -> Response<Body> {
-        let mut response = Response::new(Body::empty());
-        if let Ok(root) = HeaderValue::from_bytes(format!("{}/", self.prefix).as_bytes()) {
-            response.headers_mut().insert(header::LOCATION, root);
-            *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-        }
-        response
+        self.redirect(StatusCode::TEMPORARY_REDIRECT, "")
     }
 
     /// Redirects to the UI, and passes it a query or a fragment.
     pub(crate) fn redirect_to_page(&self, suffix: &str) -> Response<Body> {
+        self.redirect(StatusCode::SEE_OTHER, suffix)
+    }
+
+    fn redirect(&self, status: StatusCode, suffix: &str) -> Response<Body> {
         let mut response = Response::new(Body::empty());
         if let Ok(page) = HeaderValue::from_bytes(format!("{}/{suffix}", self.prefix).as_bytes()) {
             response.headers_mut().insert(header::LOCATION, page);
-            *response.status_mut() = StatusCode::SEE_OTHER;
+            *response.status_mut() = status;
         }
         response
     }

@@ -66,27 +66,10 @@ pub fn success_response(reply: ApiResponse, encoding: Encoding) -> Response<Body
         }
         ApiResponse::Stream(bytes, name) => {
             let disposition = format!("attachment; filename=\"{name}\"");
-            let mut response = build_response(
-                StatusCode::OK,
-                Vec::new(),
-                &[(header::CONTENT_DISPOSITION, disposition)],
-            );
-            let content_type = HeaderValue::from_static("application/octet-stream");
-            response
-                .headers_mut()
-                .insert(header::CONTENT_TYPE, content_type);
-            *response.body_mut() = Body::from_stream(bytes);
-            response
+            let headers = [(header::CONTENT_DISPOSITION, disposition)];
+            streamed(bytes, "application/octet-stream", &headers)
         }
-        ApiResponse::Events(events) => {
-            let mut response = build_response(StatusCode::OK, Vec::new(), &[]);
-            let content_type = HeaderValue::from_static("text/event-stream");
-            response
-                .headers_mut()
-                .insert(header::CONTENT_TYPE, content_type);
-            *response.body_mut() = Body::from_stream(events);
-            response
-        }
+        ApiResponse::Events(events) => streamed(events, "text/event-stream", &[]),
         ApiResponse::Created(Some(location)) => build_response(
             StatusCode::CREATED,
             Vec::new(),
@@ -103,6 +86,20 @@ pub fn success_response(reply: ApiResponse, encoding: Encoding) -> Response<Body
             build_response(StatusCode::OK, Vec::new(), &[(header::ALLOW, methods)])
         }
     }
+}
+
+fn streamed(
+    body: BodyStream,
+    content_type: &'static str,
+    headers: &[(header::HeaderName, String)],
+) -> Response<Body> {
+    let mut response = build_response(StatusCode::OK, Vec::new(), headers);
+    let content_type = HeaderValue::from_static(content_type);
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, content_type);
+    *response.body_mut() = Body::from_stream(body);
+    response
 }
 
 /// Converts an error to an HTTP response.
