@@ -444,29 +444,6 @@ impl Session {
         self.client.name.as_deref()
     }
 
-    /// Takes the client's properties, which the session no longer needs after the handshake.
-    pub fn take_client_properties(&mut self) -> Arc<FieldTable> {
-        std::mem::take(&mut self.client.properties)
-    }
-
-    /// The user, once logged in.
-    #[must_use]
-    pub fn user(&self) -> Option<&str> {
-        (!self.core.user.is_empty()).then_some(&self.core.user)
-    }
-
-    /// The SASL mechanism that the client chose; empty before start-ok.
-    #[must_use]
-    pub fn mechanism(&self) -> &str {
-        &self.mechanism
-    }
-
-    /// The negotiated maximum frame size in bytes; 0 = no limit, or not yet tuned.
-    #[must_use]
-    pub fn frame_max(&self) -> u32 {
-        self.core.frame_max
-    }
-
     /// Channels open, or waiting for their close-ok.
     #[cfg(test)]
     pub fn channel_count(&self) -> usize {

@@ -1,16 +1,12 @@
-//! Calls from the broker to a session's channels: answers, deliveries, returns, confirms, cancellations and late errors.
-
-use std::ops::RangeInclusive;
-
-use amq_protocol::protocol::basic::{AMQPMethod as Basic, Cancel};
+//! Calls from the broker to a session's channels: answers, deliveries, confirms and late errors.
 
 use super::answer::ChannelStatus;
 use super::channel::{Continuation, Mode};
 use super::confirms::Confirms;
 use super::connection::Session;
-use super::core::{Failure, IntoClass};
+use super::core::Failure;
 use super::{ChannelAnswer, Lease, OutgoingMessage};
-use leveret_amqp::{ProtocolError, ShortString, encode};
+use leveret_amqp::{ProtocolError, encode};
 use leveret_base::{ChannelId, ConsumerId};
 
 impl Session {
@@ -77,63 +73,13 @@ impl Session {
         true
     }
 
-    /// The delivery tag a channel used last.
-    #[must_use]
-    pub fn last_tag(&mut self, channel: ChannelId) -> u64 {
-        let channel = self.channels.get(channel);
-        channel.map_or(0, |channel| channel.unacked.last_tag())
-    }
-
-    /// Removes an unacknowledged delivery from the channel. Returns whether it was there.
-    pub fn forget_delivery(&mut self, channel: ChannelId, tag: u64) -> bool {
-        let channel = self.channels.get(channel);
-        channel.is_some_and(|channel| channel.unacked.take(tag).is_some())
-    }
-
-    /// Sends basic.return. Call it before confirming the same publish.
-    #[expect(clippy::too_many_arguments, reason = "basic.return's own")]
-    pub fn return_message(
-        &mut self,
-        channel: ChannelId,
-        code: u16,
-        text: &str,
-        exchange: &[u8],
-        routing_key: &[u8],
-        properties: &[u8],
-        body: &[u8],
-    ) {
-        if self.channels.get_open(channel).is_none() {
-            return;
-        }
-        let (output, frame_max) = (&mut self.core.io.output.bytes, self.core.frame_max);
-        encode::basic_return(
-            output,
-            channel,
-            code,
-            text.as_bytes(),
-            exchange,
-            routing_key,
-        );
-        encode::content(output, channel, frame_max, properties, body);
-    }
-
     /// Confirms the publish with this number, or all up to it if `multiple` is set. [`Self::flush_confirms`] sends the ack. Confirms may
     /// arrive in any order, and duplicates are ignored.
     pub fn confirm(&mut self, channel: ChannelId, number: u64, multiple: bool) {
         self.change_confirms(channel, |confirms| confirms.confirm(number, multiple));
     }
 
-    /// As [`Self::confirm`], for each of these numbers.
-    pub fn confirm_run(&mut self, channel: ChannelId, numbers: RangeInclusive<u64>) {
-        self.change_confirms(channel, |confirms| confirms.confirm_run(numbers));
-    }
-
-    /// Negatively confirms the publish with this number.
-    pub fn nack_publish(&mut self, channel: ChannelId, number: u64) {
-        self.change_confirms(channel, |confirms| confirms.nack(number));
-    }
-
-    fn change_confirms(&mut self, id: ChannelId, change: impl FnOnce(&mut Confirms)) {
+    pub(super) fn change_confirms(&mut self, id: ChannelId, change: impl FnOnce(&mut Confirms)) {
         if let Some(channel) = self.channels.get(id)
             && let Mode::Confirm(confirms) = &mut channel.mode
         {
@@ -152,37 +98,6 @@ impl Session {
                 channel.flush_confirms(&mut self.core);
             }
         }
-    }
-
-    /// Cancels a consumer on the broker's initiative, and sends basic.cancel if the client supports it.
-    pub fn cancel_consumer(&mut self, channel: ChannelId, consumer: ConsumerId) {
-        let notify = self.core.cancel_notify;
-        let Some(open) = self.channels.get_open(channel) else {
-            return;
-        };
-        let Some(found) = open.consumers.remove(&consumer) else {
-            return;
-        };
-        open.tags.retain(|_, other| *other != consumer);
-        open.reply.take_if(|reply| reply.consumer == consumer);
-        if !notify {
-            return;
-        }
-        let tag = String::from_utf8_lossy(&found.tag);
-        let cancel = Basic::Cancel(Cancel {
-            consumer_tag: ShortString::try_new(tag).unwrap_or_default(),
-            nowait: true,
-        });
-        match open.held_cancels() {
-            Some(held) => held.push(cancel.class()),
-            None => self.core.send(channel, &cancel.class()),
-        }
-    }
-
-    /// Whether the client supports basic.cancel from the broker.
-    #[must_use]
-    pub fn supports_cancel_notify(&self) -> bool {
-        self.core.cancel_notify
     }
 
     /// Fails a channel for an error found after its method was processed, such as a publish to a missing exchange (class 60, method 40).

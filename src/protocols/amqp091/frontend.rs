@@ -2,13 +2,17 @@
 
 use std::ops::RangeInclusive;
 
-use leveret_amqp::ReplyCode;
+use amq_protocol::protocol::basic::{AMQPMethod as Basic, Cancel};
+
+use leveret_amqp::{ReplyCode, ShortString, encode};
 use leveret_base::{BrokerError, ChannelId, ConsumerId};
 use leveret_client::{
     ChannelAnswer, ChannelState, FailedOperation, Frontend, Lease, OutgoingMessage,
 };
 
+use super::channel::Mode;
 use super::connection::Session;
+use super::core::IntoClass;
 use super::request::ConnectionAnswer;
 
 /// Deliveries stop above this much unsent output, so that it reaches the socket while it is still in the CPU cache.
@@ -16,6 +20,13 @@ const DELIVER_HIGH: usize = 120 * 1024;
 
 /// The class and method IDs of `basic.publish`.
 const PUBLISH_METHOD: (u16, u16) = (60, 40);
+
+fn unconfirmed(mode: &Mode) -> u64 {
+    match mode {
+        Mode::Confirm(confirms) => confirms.outstanding(),
+        Mode::Plain | Mode::Tx(_) => 0,
+    }
+}
 
 impl Frontend for Session {
     fn has_room(&mut self) -> bool {
@@ -38,36 +49,54 @@ impl Frontend for Session {
     }
 
     fn return_message(&mut self, channel: ChannelId, _: Option<u64>, message: OutgoingMessage<'_>) {
-        let OutgoingMessage {
-            exchange,
-            routing_key,
-            properties,
-            body,
-            ..
-        } = message;
+        if self.channels.get_open(channel).is_none() {
+            return;
+        }
         let (code, text) = (ReplyCode::NoRoute.code(), ReplyCode::NoRoute.name());
-        Session::return_message(
-            self,
+        let (exchange, routing_key) = (message.exchange, message.routing_key);
+        let (output, frame_max) = (&mut self.core.io.output.bytes, self.core.frame_max);
+        encode::basic_return(
+            output,
             channel,
             code,
-            text,
+            text.as_bytes(),
             exchange,
             routing_key,
-            properties,
-            body,
         );
+        encode::content(output, channel, frame_max, message.properties, message.body);
     }
 
     fn confirm(&mut self, channel: ChannelId, numbers: RangeInclusive<u64>) {
-        self.confirm_run(channel, numbers);
+        self.change_confirms(channel, |confirms| confirms.confirm_run(numbers));
     }
 
     fn nack_publish(&mut self, channel: ChannelId, number: u64) {
-        Session::nack_publish(self, channel, number);
+        self.change_confirms(channel, |confirms| confirms.nack(number));
     }
 
+    /// Sends basic.cancel only if the client supports it.
     fn cancel_consumer(&mut self, channel: ChannelId, consumer: ConsumerId) {
-        Session::cancel_consumer(self, channel, consumer);
+        let notify = self.core.cancel_notify;
+        let Some(open) = self.channels.get_open(channel) else {
+            return;
+        };
+        let Some(found) = open.consumers.remove(&consumer) else {
+            return;
+        };
+        open.tags.retain(|_, other| *other != consumer);
+        open.reply.take_if(|reply| reply.consumer == consumer);
+        if !notify {
+            return;
+        }
+        let tag = String::from_utf8_lossy(&found.tag);
+        let cancel = Basic::Cancel(Cancel {
+            consumer_tag: ShortString::try_new(tag).unwrap_or_default(),
+            nowait: true,
+        });
+        match open.held_cancels() {
+            Some(held) => held.push(cancel.class()),
+            None => self.core.send(channel, &cancel.class()),
+        }
     }
 
     fn fail_channel(&mut self, channel: ChannelId, error: BrokerError, operation: FailedOperation) {
@@ -103,36 +132,68 @@ impl Frontend for Session {
     }
 
     fn supports_cancel_notify(&self) -> bool {
-        Session::supports_cancel_notify(self)
+        self.core.cancel_notify
     }
 
     fn expects_close_at_timeout(&mut self, channel: ChannelId, is_classic_queue: bool) -> bool {
         // No RabbitMQ cancels a classic queue's consumer, so frameworks would keep their copies of the requeued messages. A commit would
         // succeed although its acknowledgements have no effect.
-        is_classic_queue || self.is_transactional(channel)
+        is_classic_queue
+            || self
+                .channels
+                .get(channel)
+                .is_some_and(|channel| matches!(channel.mode, Mode::Tx(_)))
     }
 
     fn is_blocked(&self) -> bool {
-        Session::is_blocked(self)
+        self.blocked
     }
 
     fn channel_states(&self) -> Vec<ChannelState> {
-        Session::channel_states(self)
+        let mut states: Vec<ChannelState> = self
+            .channels
+            .iter()
+            .map(|channel| ChannelState {
+                number: channel.id.0,
+                prefetch: channel.prefetch,
+                global_prefetch: channel.global_prefetch,
+                unacked: channel.unacked.len(),
+                unconfirmed: unconfirmed(&channel.mode),
+                uncommitted: match &channel.mode {
+                    Mode::Tx(transaction) => transaction.sizes(),
+                    Mode::Plain | Mode::Confirm(_) => (0, 0),
+                },
+                confirm: matches!(channel.mode, Mode::Confirm(_)),
+                transactional: matches!(channel.mode, Mode::Tx(_)),
+                consumers: channel
+                    .tags
+                    .iter()
+                    .map(|(tag, consumer)| (*consumer, tag.clone()))
+                    .collect(),
+            })
+            .collect();
+        states.sort_unstable_by_key(|state| state.number);
+        states
     }
 
     fn outstanding_counts(&mut self, channel: ChannelId) -> Option<[u64; 2]> {
-        Session::outstanding_counts(self, channel)
+        let channel = self.channels.get(channel)?;
+        Some([channel.unacked.len() as u64, unconfirmed(&channel.mode)])
     }
 
     fn consumer_tag(&self, channel: ChannelId, consumer: ConsumerId) -> Option<String> {
-        Session::consumer_tag(self, channel, consumer)
+        let channel = self.channels.iter().find(|one| one.id == channel)?;
+        let mut tags = channel.tags.iter();
+        tags.find_map(|(tag, of)| (*of == consumer).then(|| tag.clone()))
     }
 
     fn last_tag(&mut self, channel: ChannelId) -> u64 {
-        Session::last_tag(self, channel)
+        let channel = self.channels.get(channel);
+        channel.map_or(0, |channel| channel.unacked.last_tag())
     }
 
     fn forget_delivery(&mut self, channel: ChannelId, tag: u64) -> bool {
-        Session::forget_delivery(self, channel, tag)
+        let channel = self.channels.get(channel);
+        channel.is_some_and(|channel| channel.unacked.take(tag).is_some())
     }
 }

@@ -26,7 +26,6 @@ mod consume;
 mod content;
 mod core;
 mod deliver;
-mod describe;
 mod frontend;
 mod handshake;
 mod publish;

@@ -16,11 +16,12 @@ impl Session {
             protocol: "AMQP 0-9-1",
             name: self.name().unwrap_or_default().to_owned(),
             tls: None,
-            mechanism: self.mechanism().to_owned(),
-            properties: self.take_client_properties(),
-            channel_max: self.channel_max(),
-            frame_max: self.frame_max(),
-            heartbeat_s: self.heartbeat().0 / 1000,
+            mechanism: self.mechanism.clone(),
+            // The session no longer needs them after the handshake.
+            properties: std::mem::take(&mut self.client.properties),
+            channel_max: self.channel_max,
+            frame_max: self.core.frame_max,
+            heartbeat_s: self.heartbeat.0 / 1000,
         }
     }
 }
@@ -102,7 +103,7 @@ impl ProtocolSession for Session {
     }
 
     fn timed_out(&mut self) {
-        let seconds = self.heartbeat().0 / 1000;
+        let seconds = self.heartbeat.0 / 1000;
         self.core.io.abandon(format!(
             "missed heartbeats from client, timeout: {seconds}s"
         ));

@@ -46,8 +46,8 @@ fn valid_handshake_opens_the_connection() {
     peer.session.answer(ConnectionAnswer::Opened);
     peer.expect(&[], &["0 OpenOk"]);
     assert_eq!(peer.session.name(), Some("test"));
-    assert_eq!(peer.session.user(), Some("guest"));
-    assert_eq!(peer.session.frame_max(), 4096);
+    assert_eq!(peer.session.core.user, "guest");
+    assert_eq!(peer.session.core.frame_max, 4096);
     assert_eq!(
         peer.session.io().timers.next(),
         None,

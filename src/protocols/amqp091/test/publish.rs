@@ -195,8 +195,14 @@ fn confirms_are_numbered_from_1_after_select_and_joined_at_the_flush() {
 #[test]
 fn a_return_is_method_header_and_body() {
     let mut peer = Peer::with_channel();
-    peer.session
-        .return_message(ChannelId(1), 312, "NO_ROUTE", b"x", b"k", &[0, 0], b"hello");
+    let message = OutgoingMessage {
+        exchange: b"x",
+        routing_key: b"k",
+        properties: &[0, 0],
+        body: b"hello",
+        source: None,
+    };
+    peer.session.return_message(ChannelId(1), None, message);
     peer.expect(
         &[],
         &[
@@ -205,8 +211,7 @@ fn a_return_is_method_header_and_body() {
             "1 body hello",
         ],
     );
-    peer.session
-        .return_message(ChannelId(9), 312, "NO_ROUTE", b"x", b"k", &[0, 0], b"hello");
+    peer.session.return_message(ChannelId(9), None, message);
     peer.expect(&[], &[]);
 }
 
