@@ -108,14 +108,51 @@ impl Channel {
                     core.send(self.id, method);
                 }
             }
-            (Continuation::Consume { no_wait }, answer @ ChannelAnswer::Consuming { .. }) => {
-                self.handle_consume_answer(core, no_wait, answer);
+            (
+                Continuation::Consume { no_wait },
+                ChannelAnswer::Consuming {
+                    consumer,
+                    tag,
+                    no_ack,
+                    token,
+                },
+            ) => {
+                let consumer_tag = to_short_string(&tag);
+                let on_wire = Bytes::copy_from_slice(consumer_tag.as_str().as_bytes());
+                if !no_wait {
+                    let ok = Basic::ConsumeOk(ConsumeOk { consumer_tag });
+                    core.send(self.id, &ok.class());
+                }
+                if let Some(token) = token {
+                    self.reply = Some(ReplyConsumer { consumer, token });
+                }
+                let added = ChannelConsumer {
+                    tag: on_wire,
+                    no_ack,
+                };
+                self.consumers.insert(consumer, added);
+                self.tags.insert(tag, consumer);
+            }
+            (Continuation::Get, ChannelAnswer::GetEmpty) => {
+                core.send(self.id, &Basic::GetEmpty(GetEmpty {}).class());
             }
             (
                 Continuation::Get,
-                answer @ (ChannelAnswer::GetOk { .. } | ChannelAnswer::GetEmpty),
+                ChannelAnswer::GetOk {
+                    lease,
+                    redelivered,
+                    exchange,
+                    routing_key,
+                    properties,
+                    body,
+                    messages,
+                    traced: _,
+                },
             ) => {
-                self.handle_get_answer(core, answer);
+                let (id, tag) = (self.id, self.unacked.deliver(lease));
+                let out = &mut core.io.output.bytes;
+                encode::get_ok(out, id, tag, redelivered, &exchange, &routing_key, messages);
+                core.send_delivered_content(id, &properties.0, &body, Some(&body));
             }
             (Continuation::FailPublish(publish_error), ChannelAnswer::Done) => {
                 return Err(publish_error);
@@ -129,64 +166,5 @@ impl Channel {
             _ => return Err(error(ReplyCode::InternalError, "")),
         }
         Ok(())
-    }
-
-    fn handle_consume_answer(&mut self, core: &mut Core, no_wait: bool, answer: ChannelAnswer) {
-        let ChannelAnswer::Consuming {
-            consumer,
-            tag,
-            no_ack,
-            token,
-        } = answer
-        else {
-            return;
-        };
-        if !no_wait {
-            let ok = Basic::ConsumeOk(ConsumeOk {
-                consumer_tag: to_short_string(&tag),
-            });
-            core.send(self.id, &ok.class());
-        }
-        let on_wire = Bytes::copy_from_slice(to_short_string(&tag).as_str().as_bytes());
-        if let Some(token) = token {
-            self.reply = Some(ReplyConsumer { consumer, token });
-        }
-        self.consumers.insert(
-            consumer,
-            ChannelConsumer {
-                tag: on_wire,
-                no_ack,
-            },
-        );
-        self.tags.insert(tag, consumer);
-    }
-
-    fn handle_get_answer(&mut self, core: &mut Core, answer: ChannelAnswer) {
-        let ChannelAnswer::GetOk {
-            lease,
-            redelivered,
-            exchange,
-            routing_key,
-            properties,
-            body,
-            messages,
-            traced: _,
-        } = answer
-        else {
-            core.send(self.id, &Basic::GetEmpty(GetEmpty {}).class());
-            return;
-        };
-        let tag = self.unacked.deliver(lease);
-        let id = self.id;
-        encode::get_ok(
-            &mut core.io.output.bytes,
-            id,
-            tag,
-            redelivered,
-            &exchange,
-            &routing_key,
-            messages,
-        );
-        core.send_delivered_content(id, &properties.0, &body, Some(&body));
     }
 }

@@ -14,7 +14,7 @@ use super::core::{Core, Failure, IntoClass, class_and_method_ids, error};
 use super::publish::{self, PublishCheckError};
 use super::tx::Transaction;
 use super::unacked::Unacked;
-use super::{ChannelRequest, PublishRequest};
+use super::{ChannelRequest, PublishRequest, SettleOutcome};
 use leveret_amqp::{AMQPClass, Method, ProtocolError, ReplyCode, encode};
 use leveret_base::{ChannelId, ConsumerId, HashMap};
 
@@ -273,20 +273,27 @@ impl Channel {
         method: Method,
         ids: (u16, u16),
     ) -> Result<(), ProtocolError> {
+        use SettleOutcome::{Ack, Reject, Requeue, RequeueFailed};
         match method {
             Method::Ack {
                 delivery_tag,
                 multiple,
-            } => self.ack(core, delivery_tag, multiple),
+            } => self.settle(core, delivery_tag, multiple, Ack),
             Method::Nack {
                 delivery_tag,
                 multiple,
                 requeue,
-            } => self.nack(core, delivery_tag, multiple, requeue),
+            } => {
+                let outcome = if requeue { Requeue } else { Reject };
+                self.settle(core, delivery_tag, multiple, outcome)
+            }
             Method::Reject {
                 delivery_tag,
                 requeue,
-            } => self.reject(core, delivery_tag, requeue),
+            } => {
+                let outcome = if requeue { RequeueFailed } else { Reject };
+                self.settle(core, delivery_tag, false, outcome)
+            }
             Method::Get { queue, no_ack } => self.get(core, &queue, no_ack),
             Method::Qos {
                 prefetch_size,
@@ -304,7 +311,7 @@ impl Channel {
                 AMQPClass::Channel(method) => self.channel_class(core, method),
                 AMQPClass::Exchange(method) => self.exchange(core, method, ids),
                 AMQPClass::Queue(method) => self.queue(core, method, ids),
-                AMQPClass::Basic(method) => self.basic(core, method, ids),
+                AMQPClass::Basic(method) => self.basic(core, method),
                 AMQPClass::Confirm(method) => self.confirm_class(core, &method),
                 AMQPClass::Tx(method) => self.tx(core, &method),
                 AMQPClass::Access(method) => self.access(core, &method),

@@ -4,12 +4,10 @@ use amq_protocol::protocol::connection::{AMQPMethod as Class, Close, CloseOk};
 
 use super::Request;
 use super::connection::{PendingConnectionRequest, Session, SessionState};
-use super::core::{Failure, IntoClass, error, to_short_string};
+use super::core::{Failure, IntoClass, ZERO, error, to_short_string};
 use leveret_amqp::{ProtocolError, ReplyCode};
-use leveret_base::{ChannelId, Millis};
+use leveret_base::Millis;
 use leveret_transport::{CloseCode, SocketEnd};
-
-const ZERO: ChannelId = ChannelId(0);
 
 /// The wait before the socket is closed after a failed handshake, after a framing error, and during broker shutdown.
 const SHORT_CLOSE_WAIT: Millis = Millis(3_000);

@@ -1,7 +1,8 @@
 //! The server's capabilities and limits for AMQP connections.
 
 use super::MessageInterceptors;
-use leveret_amqp::{AMQPValue, FieldTable, LongString};
+use leveret_amqp::value::{long_string, table};
+use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::{Millis, limits};
 
 /// Settings shared by all connections of a listener.
@@ -66,20 +67,13 @@ const CAPABILITIES: [&str; 9] = [
 
 /// Returns the server properties. Clients choose workarounds by product and version, so both name the emulated RabbitMQ release.
 fn server_properties() -> FieldTable {
-    let mut capabilities = FieldTable::default();
-    for name in CAPABILITIES {
-        capabilities.insert(name.into(), AMQPValue::Boolean(true));
-    }
-    let mut table = FieldTable::default();
-    for (key, value) in [
-        ("product", "RabbitMQ"),
-        ("version", "4.2.1"),
-        ("platform", "Erlang/OTP 27"),
-        ("copyright", "Leveret contributors"),
-        ("information", "Licensed under Apache-2.0"),
-    ] {
-        table.insert(key.into(), AMQPValue::LongString(LongString::from(value)));
-    }
-    table.insert("capabilities".into(), AMQPValue::FieldTable(capabilities));
-    table
+    let capabilities = table(CAPABILITIES.map(|name| (name, AMQPValue::Boolean(true))));
+    table([
+        ("product", long_string("RabbitMQ")),
+        ("version", long_string("4.2.1")),
+        ("platform", long_string("Erlang/OTP 27")),
+        ("copyright", long_string("Leveret contributors")),
+        ("information", long_string("Licensed under Apache-2.0")),
+        ("capabilities", AMQPValue::FieldTable(capabilities)),
+    ])
 }

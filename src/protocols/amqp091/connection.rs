@@ -10,12 +10,10 @@ use bytes::BytesMut;
 use super::channel::{Channel, ChannelPhase, Mode};
 use super::channels::Channels;
 use super::content::{AssembledCommand, ChannelFrame, Content, IncomingPublish};
-use super::core::{Core, Failure, IntoClass, class_and_method_ids, error, to_short_string};
+use super::core::{Core, Failure, IntoClass, ZERO, class_and_method_ids, error, to_short_string};
 use super::{Body, ChannelRequest, PublishRun, Request, SessionConfig};
 use leveret_amqp::{AMQPClass, FieldTable, Frame, FrameDecoder, Method, ReplyCode};
 use leveret_base::{ChannelId, Millis};
-
-const ZERO: ChannelId = ChannelId(0);
 
 const EXPECTED_METHOD_FRAME: &str = "expected method frame, got non method frame instead";
 

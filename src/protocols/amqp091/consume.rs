@@ -14,12 +14,7 @@ use super::{ChannelRequest, ConsumeRequest};
 use leveret_amqp::{AMQPClass, ProtocolError, ReplyCode};
 
 impl Channel {
-    pub(super) fn basic(
-        &mut self,
-        core: &mut Core,
-        method: Basic,
-        ids: (u16, u16),
-    ) -> Result<(), ProtocolError> {
+    pub(super) fn basic(&mut self, core: &mut Core, method: Basic) -> Result<(), ProtocolError> {
         match method {
             Basic::Consume(consume) => self.consume(core, consume),
             Basic::Cancel(cancel) => {
@@ -34,23 +29,8 @@ impl Channel {
             Basic::RecoverAsync(m) => self.recover(core, m.requeue),
             // The client's response to a basic.cancel from the broker.
             Basic::CancelOk(_) => Ok(()),
-            // The decoder normally returns these as dedicated `Method` variants. Handle them the same way.
-            Basic::Ack(m) => self.ack(core, m.delivery_tag, m.multiple),
-            Basic::Nack(m) => self.nack(core, m.delivery_tag, m.multiple, m.requeue),
-            Basic::Reject(m) => self.reject(core, m.delivery_tag, m.requeue),
-            Basic::Qos(m) => self.qos(core, 0, m.prefetch_count, m.global),
-            Basic::Get(m) => self.get(core, m.queue.as_str().as_bytes(), m.no_ack),
-            Basic::Publish(_)
-            | Basic::QosOk(_)
-            | Basic::ConsumeOk(_)
-            | Basic::Return(_)
-            | Basic::Deliver(_)
-            | Basic::GetOk(_)
-            | Basic::GetEmpty(_)
-            | Basic::RecoverOk(_) => {
-                debug_assert_ne!(ids, (60, 40), "publish has a variant of its own");
-                Err(unimplemented())
-            }
+            // The decoder returns publish, qos, get and the settlements as dedicated `Method` variants. Only a server sends the rest.
+            _ => Err(unimplemented()),
         }
     }
 

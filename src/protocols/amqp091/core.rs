@@ -12,6 +12,9 @@ use leveret_amqp::{AMQPClass, Method, ProtocolError, ReplyCode, ShortString, enc
 use leveret_base::{ChannelId, Millis, Timestamp};
 use leveret_transport::{SessionIo, SocketEnd};
 
+/// The channel of the connection's own methods.
+pub(super) const ZERO: ChannelId = ChannelId(0);
+
 /// Maximum number of unpolled requests before the session stops taking input.
 const REQUESTS_MAX: usize = 1024;
 
@@ -235,11 +238,7 @@ pub(super) fn merge_settlement(list: &mut Vec<Settlement>, new: Settlement) {
 
 /// Converts text to a short string, truncating it to 255 bytes on a character boundary.
 pub(super) fn to_short_string(text: &str) -> ShortString {
-    let mut end = text.len().min(255);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    ShortString::try_new(&text[..end]).unwrap_or_default()
+    ShortString::try_new(&text[..text.floor_char_boundary(255)]).unwrap_or_default()
 }
 
 /// Shorthand for [`ProtocolError::new`].

@@ -8,12 +8,10 @@ use amq_protocol::protocol::connection::{
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::connection::{ClientInfo, PendingConnectionRequest, Session, SessionState};
-use super::core::{Failure, IntoClass, class_and_method_ids, error};
+use super::core::{Failure, IntoClass, ZERO, class_and_method_ids, error};
 use super::{ConnectionAnswer, Credentials, Request};
 use leveret_amqp::{AMQPClass, AMQPValue, FieldTable, Method, ReplyCode};
-use leveret_base::{ChannelId, Millis};
-
-const ZERO: ChannelId = ChannelId(0);
+use leveret_base::Millis;
 
 /// The header of the only supported protocol. It is also the response to an unsupported header.
 const HEADER: &[u8; 8] = b"AMQP\x00\x00\x09\x01";
@@ -236,23 +234,15 @@ impl Session {
 
 /// Checks a value from tune-ok against the server's offer. The client may choose 0 (no limit) only if the server offered 0.
 fn check_negotiated(name: &str, chosen: u32, min: u32, offered: u32) -> Result<(), Failure> {
-    let (bound, chosen) = match (chosen, offered) {
-        (0, 0) => return Ok(()),
-        (0, _) => (
-            format!("is higher than the maximum allowed value ({offered})"),
-            "0 (no limit)".to_owned(),
-        ),
-        (chosen, _) if chosen < min => (
-            format!("is lower than the minimum allowed value ({min})"),
-            chosen.to_string(),
-        ),
-        (chosen, offered) if offered != 0 && chosen > offered => (
-            format!("is higher than the maximum allowed value ({offered})"),
-            chosen.to_string(),
-        ),
-        _ => return Ok(()),
+    let bound = if (1..min).contains(&chosen) {
+        format!("is lower than the minimum allowed value ({min})")
+    } else if offered != 0 && !(1..=offered).contains(&chosen) {
+        format!("is higher than the maximum allowed value ({offered})")
+    } else {
+        return Ok(());
     };
-    let text = format!("negotiated {name} = {chosen} {bound}");
+    let meaning = if chosen == 0 { " (no limit)" } else { "" };
+    let text = format!("negotiated {name} = {chosen}{meaning} {bound}");
     Err(connection_failure(ReplyCode::NotAllowed, text, 31))
 }
 

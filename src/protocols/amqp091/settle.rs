@@ -1,10 +1,10 @@
 //! Settlement methods: basic.ack, nack, reject and recover.
 
+use super::SettleOutcome;
 use super::channel::{Channel, Mode};
 use super::core::{Core, error};
 use super::tx::Transaction;
 use super::unacked::TakenDelivery;
-use super::{SettleOutcome, Settlement};
 use leveret_amqp::{ProtocolError, ReplyCode};
 use leveret_base::ChannelId;
 
@@ -25,58 +25,12 @@ fn settle(
 ) {
     match transaction {
         Some(transaction) => transaction.settle(taken, outcome),
-        None => core.settle(
-            id,
-            Settlement {
-                consumer: taken.lease.consumer,
-                first: taken.lease.no,
-                last: taken.lease.no,
-                outcome,
-            },
-        ),
+        None => core.settle(id, taken.settlement(outcome)),
     }
 }
 
 impl Channel {
-    pub(super) fn ack(
-        &mut self,
-        core: &mut Core,
-        tag: u64,
-        multiple: bool,
-    ) -> Result<(), ProtocolError> {
-        self.settle(core, tag, multiple, SettleOutcome::Ack)
-    }
-
-    pub(super) fn nack(
-        &mut self,
-        core: &mut Core,
-        tag: u64,
-        multiple: bool,
-        requeue: bool,
-    ) -> Result<(), ProtocolError> {
-        let outcome = if requeue {
-            SettleOutcome::Requeue
-        } else {
-            SettleOutcome::Reject
-        };
-        self.settle(core, tag, multiple, outcome)
-    }
-
-    pub(super) fn reject(
-        &mut self,
-        core: &mut Core,
-        tag: u64,
-        requeue: bool,
-    ) -> Result<(), ProtocolError> {
-        let outcome = if requeue {
-            SettleOutcome::RequeueFailed
-        } else {
-            SettleOutcome::Reject
-        };
-        self.settle(core, tag, false, outcome)
-    }
-
-    fn settle(
+    pub(super) fn settle(
         &mut self,
         core: &mut Core,
         tag: u64,

@@ -9,7 +9,7 @@ use amq_protocol::protocol::tx::{AMQPMethod as Class, CommitOk, RollbackOk, Sele
 use super::channel::{Channel, Continuation, Mode, unimplemented};
 use super::core::{Core, IntoClass, error, merge_settlement};
 use super::unacked::TakenDelivery;
-use super::{ChannelRequest, PublishRequest, SettleOutcome, Settlement};
+use super::{ChannelRequest, PublishRequest, SettleOutcome};
 use leveret_amqp::{ProtocolError, ReplyCode};
 
 /// Maximum size of a transaction. Above it, the channel fails with 406.
@@ -79,16 +79,8 @@ impl Channel {
                     publishes, settled, ..
                 } = self.end_transaction()?;
                 let mut settlements = Vec::new();
-                for (TakenDelivery { lease, .. }, outcome) in settled {
-                    merge_settlement(
-                        &mut settlements,
-                        Settlement {
-                            consumer: lease.consumer,
-                            first: lease.no,
-                            last: lease.no,
-                            outcome,
-                        },
-                    );
+                for (taken, outcome) in settled {
+                    merge_settlement(&mut settlements, taken.settlement(outcome));
                 }
                 let request = ChannelRequest::Commit {
                     publishes,

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use super::Lease;
+use super::{Lease, SettleOutcome, Settlement};
 
 /// No sweep is done until more than this many entries are marked as settled.
 const SWEEP_MIN: usize = 64;
@@ -24,6 +24,17 @@ struct Outstanding {
 pub(super) struct TakenDelivery {
     pub tag: u64,
     pub lease: Lease,
+}
+
+impl TakenDelivery {
+    pub fn settlement(self, outcome: SettleOutcome) -> Settlement {
+        Settlement {
+            consumer: self.lease.consumer,
+            first: self.lease.no,
+            last: self.lease.no,
+            outcome,
+        }
+    }
 }
 
 /// Outstanding deliveries by tag. The first and the last entry, if any, are never marked settled.
