@@ -42,9 +42,7 @@ impl Amqp10Error {
     /// Returns the error as the field of a performative.
     pub fn value(&self) -> Value {
         // The frame must fit into the smallest size that a client may choose.
-        let end = (0..=self.description.len().min(330))
-            .rfind(|end| self.description.is_char_boundary(*end))
-            .unwrap_or(0);
+        let end = self.description.floor_char_boundary(330);
         Value::composite(
             descriptor::ERROR,
             [

@@ -160,21 +160,15 @@ fn is_age(text: &str) -> bool {
 /// Returns the consumer argument for one of RabbitMQ's stream filters.
 fn stream_argument(name: &str, value: &Value) -> Option<(&'static str, AMQPValue)> {
     Some(match (name.strip_prefix("rabbitmq:stream-")?, value) {
-        ("offset-spec", Value::Timestamp(ms)) => (
-            "x-stream-offset",
-            AMQPValue::Timestamp(u64::try_from(*ms).ok()? / 1000),
-        ),
-        ("offset-spec", _) => match value.text() {
-            Some(text) => (
-                "x-stream-offset",
-                (["first", "last", "next"].contains(&text) || is_age(text))
-                    .then(|| long_string(text))?,
-            ),
-            None => (
-                "x-stream-offset",
-                AMQPValue::LongLongInt(value.number().filter(|offset| *offset >= 0)?),
-            ),
-        },
+        ("offset-spec", _) => {
+            let offset = match (value, value.text()) {
+                (Value::Timestamp(ms), _) => AMQPValue::Timestamp(u64::try_from(*ms).ok()? / 1000),
+                (_, Some(text @ ("first" | "last" | "next"))) => long_string(text),
+                (_, Some(text)) => is_age(text).then(|| long_string(text))?,
+                (_, None) => AMQPValue::LongLongInt(value.number().filter(|offset| *offset >= 0)?),
+            };
+            ("x-stream-offset", offset)
+        }
         ("filter", _) => {
             let values: Option<Vec<_>> = value
                 .items()

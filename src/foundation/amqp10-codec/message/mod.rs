@@ -108,6 +108,15 @@ pub fn sections(message: &[u8]) -> impl Iterator<Item = Result<Section<'_>, Deco
     })
 }
 
+/// Decodes a message's first section with this descriptor. One that is absent is null.
+///
+/// # Errors
+/// The value is malformed.
+pub fn section_value(message: &[u8], code: u64) -> Result<Value, DecodeError> {
+    let found = sections(message).flatten().find(|one| one.code == code);
+    found.map_or(Ok(Value::Null), |section| section.decode())
+}
+
 /// The decoded sections before the body. One that is absent is null.
 #[derive(Default)]
 pub struct MessageHead {
@@ -362,21 +371,12 @@ impl MessageConverter {
             (&pieces, footer),
             &self.user,
         );
-        let (to, subject) = (
-            head.properties
-                .field(PropertiesField::To)
-                .text()
-                .map_or(Value::Null, Value::string),
-            head.properties
-                .field(PropertiesField::Subject)
-                .text()
-                .map(str::to_owned),
-        );
+        let text = |field: PropertiesField| head.properties.field(field).text();
         self.last = IncomingMessage {
             properties,
             body: Bytes::new(),
-            to,
-            subject,
+            to: text(PropertiesField::To).map_or(Value::Null, Value::string),
+            subject: text(PropertiesField::Subject).map(str::to_owned),
         };
         let prefix_length = message.len() - body.len();
         let is_reusable = data.len() == 1

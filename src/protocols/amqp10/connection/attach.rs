@@ -5,9 +5,10 @@ use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_amqp10_codec::fields::{AttachField, TerminusField};
 use leveret_client::{BindingRequest, ChannelRequest, ConsumeRequest, QueueDeclaration};
 use leveret_topology::QueueKind;
+use leveret_transport::SessionRequest;
 
 use super::Amqp10Connection;
-use super::incoming::{IncomingLink, LinkTarget};
+use super::incoming::{IncomingLink, LinkTarget, released};
 use super::jobs::{JobEnd, JobResults, JobStep, declaration};
 use super::outgoing::OutgoingLink;
 use super::session::LinkEnd;
@@ -34,6 +35,7 @@ const TRANSACTION_CAPABILITIES: [&str; 3] = [
 ];
 
 /// An `attach` that has not been answered.
+#[derive(Default)]
 pub(super) struct PendingAttach {
     session: u16,
     handle: u32,
@@ -62,12 +64,25 @@ impl PendingAttach {
         })
     }
 
+    fn name(&self) -> &str {
+        let name = self.attach.field(AttachField::Name);
+        name.text().unwrap_or_default()
+    }
+
+    fn number<T: TryFrom<i128>>(&self, field: AttachField) -> Option<T> {
+        self.attach.field(field).number()
+    }
+
+    fn is_dynamic(&self) -> bool {
+        self.terminus().field(TerminusField::Dynamic).is_true()
+    }
+
     fn is_management(&self) -> bool {
         self.terminus().field(TerminusField::Address).text() == Some(MANAGEMENT_ADDRESS)
     }
 
     fn sends_settled(&self) -> bool {
-        self.attach.field(AttachField::SndSettleMode).number() == Some(SETTLED)
+        self.number::<u8>(AttachField::SndSettleMode) == Some(SETTLED)
     }
 
     /// Builds the answering `attach`, with `terminus` at the broker's end.
@@ -103,7 +118,7 @@ impl PendingAttach {
     }
 
     /// Returns the broker's terminus as it is in effect. `created` is the address of a dynamic node.
-    fn terminus_in_effect(&mut self, created: Option<String>) -> Value {
+    fn terminus_in_effect(&self, created: Option<String>) -> Value {
         let code = self.terminus().code().unwrap_or(descriptor::TARGET);
         if code == descriptor::COORDINATOR {
             return Value::composite(code, [Value::symbols(&TRANSACTION_CAPABILITIES)]);
@@ -126,19 +141,14 @@ impl PendingAttach {
             );
         }
         if self.is_consumer() && !self.is_management() {
-            let accepted = self.filters.accepted.clone();
             fields[6] = Value::symbol(if self.is_stream { "copy" } else { "move" });
-            fields[7] = if fields[7].is_null() {
-                Value::Null
-            } else {
-                Value::Map(accepted)
-            };
-            fields[8] = Value::composite(descriptor::RELEASED, []);
-            fields[9] = if fields[9].is_null() {
-                Value::symbols(&OUTCOMES)
-            } else {
-                std::mem::take(&mut fields[9])
-            };
+            if !fields[7].is_null() {
+                fields[7] = Value::Map(self.filters.accepted.clone());
+            }
+            fields[8] = released();
+            if fields[9].is_null() {
+                fields[9] = Value::symbols(&OUTCOMES);
+            }
         }
         Value::composite(code, fields)
     }
@@ -151,16 +161,10 @@ impl PendingAttach {
     }
 
     fn consume_request(&self, queue: &str) -> ConsumeRequest {
+        let properties = self.attach.field(AttachField::Properties);
         let property = |name, argument| {
-            Some((
-                argument,
-                AMQPValue::LongLongInt(
-                    self.attach
-                        .field(AttachField::Properties)
-                        .get(name)
-                        .number()?,
-                ),
-            ))
+            let number = properties.get(name).number()?;
+            Some((argument, AMQPValue::LongLongInt(number)))
         };
         let of_queue = [
             property("rabbitmq:priority", "x-priority"),
@@ -237,16 +241,11 @@ impl Amqp10Connection {
                 format!("handle {handle} is already associated with a link"),
             ));
         }
-        let (address, temporary_queue, filters) = (None, None, LinkFilters::default());
         let mut pending = Box::new(PendingAttach {
             session: number,
             handle,
             attach,
-            address,
-            temporary_queue,
-            filters,
-            is_stream: false,
-            found: None,
+            ..PendingAttach::default()
         });
         match self.plan_attach(&mut pending) {
             Err(cause) => self.refuse_attach(&pending, &cause),
@@ -296,7 +295,7 @@ impl Amqp10Connection {
         {
             return Ok(Vec::new());
         }
-        if terminus.field(TerminusField::Dynamic).is_true()
+        if pending.is_dynamic()
             && is_consumer
             && terminus
                 .field(TerminusField::Capabilities)
@@ -319,16 +318,9 @@ impl Amqp10Connection {
                 .then(|| vec![consume])
                 .ok_or_else(refusal);
         }
-        if terminus.field(TerminusField::Dynamic).is_true() {
-            let queue = random_name(&format!(
-                "amq.dyn-{:.24}-{:.24}",
-                self.container_id,
-                pending
-                    .attach
-                    .field(AttachField::Name)
-                    .text()
-                    .unwrap_or_default()
-            ));
+        if pending.is_dynamic() {
+            let prefix = format!("amq.dyn-{:.24}-{:.24}", self.container_id, pending.name());
+            let queue = random_name(&prefix);
             let steps = [pending.declare(&queue, true)]
                 .into_iter()
                 .chain(is_consumer.then(|| pending.consume(&queue)))
@@ -441,7 +433,7 @@ impl Amqp10Connection {
         self.fail_link(pending.session, pending.handle, cause);
     }
 
-    pub(super) fn on_attached(&mut self, mut pending: PendingAttach, results: JobResults) {
+    pub(super) fn on_attached(&mut self, pending: PendingAttach, results: JobResults) {
         if let Some(cause) = results.error {
             return self.refuse_attach(&pending, &cause.into());
         }
@@ -449,92 +441,67 @@ impl Amqp10Connection {
         let reply_queue = token
             .flatten()
             .map(|token| format!("{REPLY_PREFIX}{token}"));
-        let dynamic_queue = pending
-            .temporary_queue
-            .as_ref()
-            .filter(|_| pending.terminus().field(TerminusField::Dynamic).is_true());
-        let terminus = pending.terminus_in_effect(
-            reply_queue
-                .as_ref()
-                .or(dynamic_queue)
-                .map(|queue| queue_address(queue)),
-        );
-        let (name, shown) = (
-            pending
-                .attach
-                .field(AttachField::Name)
-                .text()
-                .unwrap_or_default()
-                .to_owned(),
-            terminus
-                .field(TerminusField::Address)
-                .text()
-                .map(str::to_owned),
-        );
-        self.send_in_order(
-            pending.session,
-            pending.answer(terminus, self.peer.message_bytes_max),
-        );
-        let (is_management, sends_settled, is_consumer) = (
-            pending.is_management(),
-            pending.sends_settled(),
-            pending.is_consumer(),
-        );
-        let is_coordinator = pending.terminus().code() == Some(descriptor::COORDINATOR);
-        let queue = pending
-            .temporary_queue
-            .clone()
-            .or_else(|| pending.address.as_ref()?.queue().map(str::to_owned));
-        let request = queue.as_ref().map(|queue| pending.consume_request(queue));
-        let PendingAttach {
-            session: number,
-            handle,
-            attach,
-            address,
-            temporary_queue,
-            filters,
-            is_stream,
-            found,
-        } = pending;
-        let link = if is_consumer {
+        let temporary_queue = pending.temporary_queue.as_ref();
+        let dynamic_queue = temporary_queue.filter(|_| pending.is_dynamic());
+        let created = reply_queue.as_ref().or(dynamic_queue);
+        let terminus = pending.terminus_in_effect(created.map(|queue| queue_address(queue)));
+        let address = terminus
+            .field(TerminusField::Address)
+            .text()
+            .map(str::to_owned);
+        let (number, handle, name) = (pending.session, pending.handle, pending.name().to_owned());
+        let answer = pending.answer(terminus, self.peer.message_bytes_max);
+        self.send_in_order(number, answer);
+        let is_management = pending.is_management();
+        let link = if pending.is_consumer() {
+            let queue = temporary_queue
+                .cloned()
+                .or_else(|| pending.address.as_ref()?.queue().map(str::to_owned));
             LinkEnd::Outgoing(Box::new(OutgoingLink {
                 name,
-                address: shown,
+                address,
+                request: queue.as_ref().map(|queue| pending.consume_request(queue)),
                 queue,
-                request,
-                activity: found.and_then(|(queue, is_single_active)| {
+                activity: pending.found.and_then(|(queue, is_single_active)| {
                     is_single_active.then(|| super::link_state::LinkActivity::new(queue))
                 }),
                 consumer,
                 is_direct: is_management || reply_queue.is_some(),
-                sends_settled: sends_settled || is_management,
-                message_bytes_max: attach
-                    .field(AttachField::MaxMessageSize)
-                    .number()
+                sends_settled: pending.sends_settled() || is_management,
+                message_bytes_max: pending
+                    .number::<u64>(AttachField::MaxMessageSize)
                     .filter(|bytes| *bytes > 0),
-                temporary_queue,
-                filters,
-                is_stream,
+                is_stream: pending.is_stream,
+                temporary_queue: pending.temporary_queue,
+                filters: pending.filters,
                 ..OutgoingLink::default()
             }))
         } else {
-            let target = match address {
+            let is_coordinator = pending.terminus().code() == Some(descriptor::COORDINATOR);
+            let target = match &pending.address {
                 _ if is_management => LinkTarget::Management,
                 _ if is_coordinator => LinkTarget::Coordinator,
-                Some(address) => LinkTarget::fixed(&address),
+                Some(address) => LinkTarget::fixed(address),
                 None => LinkTarget::Anonymous,
             };
-            let queue = found.map(|(queue, _)| queue);
-            self.requests.extend(
-                queue
-                    .filter(|queue| self.watched.insert(*queue))
-                    .map(|queue| {
-                        leveret_transport::SessionRequest::Task(Amqp10Task::AwaitDeletion(queue))
-                    }),
-            );
+            let queue = pending.found.map(|(queue, _)| queue);
+            if let Some(queue) = queue
+                && self.watched.insert(queue)
+            {
+                let watch = Amqp10Task::AwaitDeletion(queue);
+                self.requests.push_back(SessionRequest::Task(watch));
+            }
             LinkEnd::Incoming(Box::new(IncomingLink {
+                name,
+                address,
+                target,
                 queue,
-                ..IncomingLink::new((name, shown), target, &attach, temporary_queue)
+                settle_mode: pending.number(AttachField::SndSettleMode).unwrap_or(2),
+                delivery_count: pending
+                    .number(AttachField::InitialDeliveryCount)
+                    .unwrap_or(0),
+                temporary_queue: pending.temporary_queue,
+                ..IncomingLink::default()
             }))
         };
         if let Some((session, _)) = self.open_session(number) {

@@ -21,8 +21,9 @@ const FRAME_BYTES_MIN: u32 = 512;
 const IDLE_TIMEOUT_MS_MIN: u64 = 1000;
 
 /// The next input that a connection expects. The text is the SASL mechanism.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) enum HandshakePhase {
+    #[default]
     SaslHeader,
     SaslInit,
     AmqpHeader(String),
@@ -41,6 +42,11 @@ impl Amqp10Connection {
         self.io
             .output
             .send(|out| put_frame(out, true, 0, |out| performative.encode(out)));
+    }
+
+    fn send_sasl_outcome(&mut self, is_accepted: bool) {
+        let code = Value::UByte((!is_accepted).into());
+        self.send_sasl(&Value::composite(descriptor::SASL_OUTCOME, [code]));
     }
 
     /// Takes a protocol header, if it is complete. The answer is always the header that the broker expects.
@@ -85,10 +91,7 @@ impl Amqp10Connection {
             .any(|offered| offered == mechanism);
         let Some(credentials) = Credentials::from_sasl(mechanism, response).filter(|_| is_offered)
         else {
-            self.send_sasl(&Value::composite(
-                descriptor::SASL_OUTCOME,
-                [Value::UByte(1)],
-            ));
+            self.send_sasl_outcome(false);
             return Err(error(
                 "not-allowed",
                 format!(
@@ -105,10 +108,7 @@ impl Amqp10Connection {
     }
 
     pub(super) fn on_authenticated(&mut self, mechanism: String, is_accepted: bool) {
-        self.send_sasl(&Value::composite(
-            descriptor::SASL_OUTCOME,
-            [Value::UByte((!is_accepted).into())],
-        ));
+        self.send_sasl_outcome(is_accepted);
         match is_accepted {
             true => self.phase = HandshakePhase::AmqpHeader(mechanism),
             false => self.io.close("login refused", CloseCode::Normal),

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use leveret_amqp10_codec::fields::{AttachField, FlowField, TransactionField, TransferField};
+use leveret_amqp10_codec::fields::{FlowField, TransactionField, TransferField};
 use leveret_core::Publication;
 use leveret_transport::{SessionIo, SessionPublish, SessionRequest};
 
@@ -20,10 +20,12 @@ const MANAGEMENT_BYTES_MAX: u64 = 128 * 1024;
 /// The most bytes of a session's incomplete messages, in multiples of `max_message_size`.
 const PARTIAL_MESSAGES_MAX: u64 = 4;
 
+#[derive(Default)]
 pub(super) enum LinkTarget {
     /// The exchange, the routing key unless it is each message's subject, and whether the address is a queue.
     Fixed(Bytes, Option<Bytes>, bool),
     /// Each message has its own address.
+    #[default]
     Anonymous,
     Management,
     Coordinator,
@@ -62,6 +64,7 @@ fn identifier(value: &Value) -> Value {
         .map_or(Value::Null, |bytes| Value::Binary(bytes.clone()))
 }
 
+#[derive(Default)]
 pub(super) struct IncomingLink {
     pub name: String,
     pub address: Option<String>,
@@ -82,38 +85,6 @@ pub(super) struct IncomingLink {
 }
 
 impl IncomingLink {
-    pub fn new(
-        (name, address): (String, Option<String>),
-        target: LinkTarget,
-        attach: &Value,
-        temporary_queue: Option<String>,
-    ) -> Self {
-        let (settle_mode, delivery_count) = (
-            attach
-                .field(AttachField::SndSettleMode)
-                .number()
-                .unwrap_or(2),
-            attach
-                .field(AttachField::InitialDeliveryCount)
-                .number()
-                .unwrap_or(0),
-        );
-        Self {
-            name,
-            address,
-            target,
-            settle_mode,
-            delivery_count,
-            credit: 0,
-            is_paused: false,
-            queue: None,
-            unconfirmed: 0,
-            temporary_queue,
-            partial: None,
-            converter: MessageConverter::default(),
-        }
-    }
-
     pub fn flow_fields(&self, handle: u32) -> Vec<Value> {
         [
             handle,
@@ -294,6 +265,14 @@ pub(super) fn rejected(cause: &Amqp10Error) -> Value {
     Value::composite(descriptor::REJECTED, [cause.value()])
 }
 
+pub(super) fn released() -> Value {
+    Value::composite(descriptor::RELEASED, [])
+}
+
+pub(super) fn queue_deleted() -> Amqp10Error {
+    error("resource-deleted", "the link's queue has been deleted")
+}
+
 impl LinkSession {
     pub fn incoming(&mut self, handle: u32) -> Option<&mut IncomingLink> {
         if let LinkEnd::Incoming(link) = self.links.get_mut(&handle)? {
@@ -328,20 +307,10 @@ impl LinkSession {
             } else {
                 Value::UInt(last)
             };
-            send(
-                io,
-                self.number,
-                &Value::composite(
-                    descriptor::DISPOSITION,
-                    [
-                        Value::Boolean(true),
-                        Value::UInt(first),
-                        last,
-                        Value::Boolean(true),
-                        state,
-                    ],
-                ),
-            );
+            let (role, settled) = (Value::Boolean(true), Value::Boolean(true));
+            let fields = [role, Value::UInt(first), last, settled, state];
+            let disposition = Value::composite(descriptor::DISPOSITION, fields);
+            send(io, self.number, &disposition);
         }
     }
 }
@@ -515,13 +484,9 @@ impl Amqp10Connection {
             && session
                 .incoming(handle)
                 .is_some_and(|link| matches!(link.target, LinkTarget::Fixed(.., true)));
-        self.answer_publish(number, publish, Value::composite(descriptor::RELEASED, []));
+        self.answer_publish(number, publish, released());
         if is_deleted {
-            self.fail_link(
-                number,
-                handle,
-                &error("resource-deleted", "the link's queue has been deleted"),
-            );
+            self.fail_link(number, handle, &queue_deleted());
         }
     }
 
@@ -540,9 +505,7 @@ impl Amqp10Connection {
             Some(_) if concerns_message => {
                 return self.answer_publish(number, publish, rejected(cause));
             }
-            _ if cause.condition == "not-found" => {
-                self.answer_publish(number, publish, Value::composite(descriptor::RELEASED, []))
-            }
+            _ if cause.condition == "not-found" => self.answer_publish(number, publish, released()),
             _ => {}
         }
         let tag = self

@@ -42,6 +42,14 @@ pub(super) fn declaration(
     }
 }
 
+pub(super) fn delete_queue(queue: String) -> ChannelRequest {
+    ChannelRequest::DeleteQueue {
+        queue,
+        if_unused: false,
+        if_empty: false,
+    }
+}
+
 /// The work that follows a job's last step.
 pub(super) enum JobEnd {
     Authenticated(String),

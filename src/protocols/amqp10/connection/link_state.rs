@@ -9,6 +9,7 @@ use leveret_client::{ChannelRequest, SettleOutcome, Settlement};
 use leveret_transport::{SessionIo, SessionRequest};
 
 use super::Amqp10Connection;
+use super::incoming::queue_deleted;
 use super::jobs::{JobEnd, JobResults, JobStep};
 use super::session::{HeldFrame, LinkEnd, LinkSession};
 use crate::tasks::Amqp10Task;
@@ -81,11 +82,7 @@ impl Amqp10Connection {
         for (number, handle) in
             Vec::from_iter(publishers.map(|(number, handle, _)| (number, handle)))
         {
-            self.fail_link(
-                number,
-                handle,
-                &crate::frame::error("resource-deleted", "the link's queue has been deleted"),
-            );
+            self.fail_link(number, handle, &queue_deleted());
         }
     }
 
@@ -121,20 +118,10 @@ impl Amqp10Connection {
         for run in released.chunk_by(|id, next| id + 1 == *next) {
             let [first, last] = [run[0], run[run.len() - 1]].map(|id| Value::UInt(id as u32));
             let state = Value::composite(descriptor::RELEASED, []);
-            super::send(
-                &mut self.io,
-                number,
-                &Value::composite(
-                    descriptor::DISPOSITION,
-                    [
-                        Value::Boolean(false),
-                        first,
-                        last,
-                        Value::Boolean(false),
-                        state,
-                    ],
-                ),
-            );
+            let (role, settled) = (Value::Boolean(false), Value::Boolean(false));
+            let fields = [role, first, last, settled, state];
+            let disposition = Value::composite(descriptor::DISPOSITION, fields);
+            super::send(&mut self.io, number, &disposition);
         }
         session.report_activity(&mut self.io, handle, false);
         let link = session.outgoing(handle)?;

@@ -9,11 +9,11 @@ use leveret_transport::SessionRequest;
 
 use super::Amqp10Connection;
 use super::incoming::IncomingDelivery;
-use super::jobs::{JobEnd, JobResults, JobStep, declaration};
+use super::jobs::{JobEnd, JobResults, JobStep, declaration, delete_queue};
 use super::session::LinkEnd;
 use crate::address::percent_decode;
 use crate::frame::{Amqp10Error, error};
-use crate::message::{sections, to_table};
+use crate::message::{section_value, to_table};
 use crate::tasks::{Amqp10Task, BindingEnds, arguments_digest, binding_info};
 use crate::types::{Value, descriptor};
 
@@ -130,144 +130,122 @@ fn plan(
     body: &Value,
 ) -> Result<Option<(Vec<JobStep>, ManagementOperation)>, ManagementResponse> {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let (request, find) = (
-        |request| JobStep::channel(session, request),
-        |queue: &str| JobStep::task(Amqp10Task::FindQueue(queue.to_owned())),
-    );
+    let request = |request| JobStep::channel(session, request);
+    let find = |queue: &str| JobStep::task(Amqp10Task::FindQueue(queue.to_owned()));
+    let find_bindings =
+        |ends: &BindingEnds| vec![JobStep::task(Amqp10Task::FindBindings(ends.clone()))];
     let arguments = || to_table(body.get("arguments"));
-    Ok(Some(
-        match (method, &path.split('/').collect::<Vec<_>>()[..]) {
-            (_, ["", "queues", ""]) => return Err(bad_request("a queue needs a name")),
-            ("PUT", ["", "queues", queue]) => {
-                check_keys(body, &["durable", "exclusive", "auto_delete", "arguments"])?;
-                let queue = segment(queue)?;
-                let plain = declaration(
-                    &queue,
-                    false,
-                    flag(body, "durable", true)?,
-                    flag(body, "exclusive", false)?,
-                );
-                let declare = QueueDeclaration {
-                    auto_delete: flag(body, "auto_delete", false)?,
-                    arguments: arguments(),
-                    ..plain
-                };
-                (
-                    vec![
-                        find(&queue),
-                        request(ChannelRequest::DeclareQueue(declare)),
-                        find(&queue),
-                    ],
-                    ManagementOperation::PutQueue,
-                )
-            }
-            ("GET", ["", "queues", queue]) => {
-                let queue = segment(queue)?;
-                (
-                    vec![
-                        request(ChannelRequest::DeclareQueue(declaration(
-                            &queue, true, false, false,
-                        ))),
-                        find(&queue),
-                    ],
-                    ManagementOperation::GetQueue(queue),
-                )
-            }
-            ("DELETE", ["", "queues", queue]) => (
-                vec![request(ChannelRequest::DeleteQueue {
-                    queue: segment(queue)?,
-                    if_unused: false,
-                    if_empty: false,
-                })],
-                ManagementOperation::RemoveMessages,
-            ),
-            ("DELETE", ["", "queues", queue, "messages"]) => (
-                vec![request(ChannelRequest::PurgeQueue {
-                    queue: segment(queue)?,
-                })],
-                ManagementOperation::RemoveMessages,
-            ),
-            ("PUT", ["", "exchanges", exchange]) => {
-                check_keys(
-                    body,
-                    &["type", "durable", "auto_delete", "internal", "arguments"],
-                )?;
-                let declare = ExchangeDeclaration {
-                    exchange: segment(exchange)?,
-                    kind: body.get("type").text().unwrap_or("direct").to_owned(),
-                    passive: false,
-                    durable: flag(body, "durable", true)?,
-                    auto_delete: flag(body, "auto_delete", false)?,
-                    internal: flag(body, "internal", false)?,
-                    arguments: arguments(),
-                };
-                (
-                    vec![request(ChannelRequest::DeclareExchange(declare))],
-                    ManagementOperation::PutExchange,
-                )
-            }
-            ("DELETE", ["", "exchanges", exchange]) => (
-                vec![request(ChannelRequest::DeleteExchange {
-                    exchange: segment(exchange)?,
-                    if_unused: false,
-                })],
-                ManagementOperation::Other,
-            ),
-            ("POST", ["", "bindings"]) => {
-                check_keys(
-                    body,
-                    &[
-                        "source",
-                        "destination_queue",
-                        "destination_exchange",
-                        "binding_key",
-                        "arguments",
-                    ],
-                )?;
-                let text = |key| body.get(key).text();
-                let (source, destination) = text("source")
-                    .zip(text("destination_queue").or(text("destination_exchange")))
-                    .ok_or_else(|| bad_request("a binding needs a source and a destination"))?;
-                let key = text("binding_key").unwrap_or_default();
-                let ends = (
-                    name(source)?,
-                    text("destination_queue").is_some(),
-                    name(destination)?,
-                    name(key).map(|_| key.to_owned())?,
-                );
-                (
-                    vec![request(binding_request(ends, arguments(), true))],
-                    ManagementOperation::Bind,
-                )
-            }
-            ("GET", ["", "bindings"]) => {
-                let (ends, _) = binding_ends(&query.replace('+', "%20"), '&')?;
-                (
-                    vec![JobStep::task(Amqp10Task::FindBindings(ends.clone()))],
-                    ManagementOperation::ListBindings(ends),
-                )
-            }
-            ("DELETE", ["", "bindings", pairs]) => {
-                let (ends, digest) = binding_ends(pairs, ';')?;
-                (
-                    vec![JobStep::task(Amqp10Task::FindBindings(ends.clone()))],
-                    ManagementOperation::FindBinding(ends, digest),
-                )
-            }
-            ("PUT", ["", "auth", "tokens"]) => {
-                let token = body
-                    .binary()
-                    .cloned()
-                    .or_else(|| Some(body.text()?.to_owned().into()))
-                    .ok_or_else(|| bad_request("the token must be binary"))?;
-                (
-                    vec![JobStep(SessionRequest::Renew(token))],
-                    ManagementOperation::RefreshToken,
-                )
-            }
-            _ => return Ok(None),
-        },
-    ))
+    let planned = match (method, &path.split('/').collect::<Vec<_>>()[..]) {
+        (_, ["", "queues", ""]) => return Err(bad_request("a queue needs a name")),
+        ("PUT", ["", "queues", queue]) => {
+            check_keys(body, &["durable", "exclusive", "auto_delete", "arguments"])?;
+            let queue = segment(queue)?;
+            let declare = ChannelRequest::DeclareQueue(QueueDeclaration {
+                queue: queue.clone(),
+                passive: false,
+                durable: flag(body, "durable", true)?,
+                exclusive: flag(body, "exclusive", false)?,
+                auto_delete: flag(body, "auto_delete", false)?,
+                arguments: arguments(),
+            });
+            let steps = vec![find(&queue), request(declare), find(&queue)];
+            (steps, ManagementOperation::PutQueue)
+        }
+        ("GET", ["", "queues", queue]) => {
+            let queue = segment(queue)?;
+            let declare = ChannelRequest::DeclareQueue(declaration(&queue, true, false, false));
+            let steps = vec![request(declare), find(&queue)];
+            (steps, ManagementOperation::GetQueue(queue))
+        }
+        ("DELETE", ["", "queues", queue]) => (
+            vec![request(delete_queue(segment(queue)?))],
+            ManagementOperation::RemoveMessages,
+        ),
+        ("DELETE", ["", "queues", queue, "messages"]) => (
+            vec![request(ChannelRequest::PurgeQueue {
+                queue: segment(queue)?,
+            })],
+            ManagementOperation::RemoveMessages,
+        ),
+        ("PUT", ["", "exchanges", exchange]) => {
+            check_keys(
+                body,
+                &["type", "durable", "auto_delete", "internal", "arguments"],
+            )?;
+            let declare = ExchangeDeclaration {
+                exchange: segment(exchange)?,
+                kind: body.get("type").text().unwrap_or("direct").to_owned(),
+                passive: false,
+                durable: flag(body, "durable", true)?,
+                auto_delete: flag(body, "auto_delete", false)?,
+                internal: flag(body, "internal", false)?,
+                arguments: arguments(),
+            };
+            (
+                vec![request(ChannelRequest::DeclareExchange(declare))],
+                ManagementOperation::PutExchange,
+            )
+        }
+        ("DELETE", ["", "exchanges", exchange]) => (
+            vec![request(ChannelRequest::DeleteExchange {
+                exchange: segment(exchange)?,
+                if_unused: false,
+            })],
+            ManagementOperation::Other,
+        ),
+        ("POST", ["", "bindings"]) => {
+            check_keys(
+                body,
+                &[
+                    "source",
+                    "destination_queue",
+                    "destination_exchange",
+                    "binding_key",
+                    "arguments",
+                ],
+            )?;
+            let text = |key| body.get(key).text();
+            let (source, destination) = text("source")
+                .zip(text("destination_queue").or(text("destination_exchange")))
+                .ok_or_else(|| bad_request("a binding needs a source and a destination"))?;
+            let key = text("binding_key").unwrap_or_default();
+            let ends = (
+                name(source)?,
+                text("destination_queue").is_some(),
+                name(destination)?,
+                name(key).map(|_| key.to_owned())?,
+            );
+            (
+                vec![request(binding_request(ends, arguments(), true))],
+                ManagementOperation::Bind,
+            )
+        }
+        ("GET", ["", "bindings"]) => {
+            let (ends, _) = binding_ends(&query.replace('+', "%20"), '&')?;
+            (
+                find_bindings(&ends),
+                ManagementOperation::ListBindings(ends),
+            )
+        }
+        ("DELETE", ["", "bindings", pairs]) => {
+            let (ends, digest) = binding_ends(pairs, ';')?;
+            let steps = find_bindings(&ends);
+            (steps, ManagementOperation::FindBinding(ends, digest))
+        }
+        ("PUT", ["", "auth", "tokens"]) => {
+            let token = body
+                .binary()
+                .cloned()
+                .or_else(|| Some(body.text()?.to_owned().into()))
+                .ok_or_else(|| bad_request("the token must be binary"))?;
+            (
+                vec![JobStep(SessionRequest::Renew(token))],
+                ManagementOperation::RefreshToken,
+            )
+        }
+        _ => return Ok(None),
+    };
+    Ok(Some(planned))
 }
 
 fn failure_status(cause: &BrokerError, operation: &ManagementOperation) -> u16 {
@@ -320,22 +298,10 @@ impl Amqp10Connection {
             .find(|(_, link)| is_pair(link))
             .ok_or_else(unpaired)?
             .0;
-        let section = |code| {
-            sections(message)
-                .flatten()
-                .find(|section| section.code == code)
-                .map(|section| section.decode())
-                .transpose()
-        };
-        let decoded = |code| {
-            section(code)
-                .map(Option::unwrap_or_default)
-                .map_err(|reason| error("decode-error", reason))
-        };
-        let (properties, body) = (
-            decoded(descriptor::PROPERTIES)?,
-            decoded(descriptor::VALUE)?,
-        );
+        let decoded =
+            |code| section_value(message, code).map_err(|reason| error("decode-error", reason));
+        let properties = decoded(descriptor::PROPERTIES)?;
+        let body = decoded(descriptor::VALUE)?;
         let [target, method] = [PropertiesField::To, PropertiesField::Subject]
             .map(|field| properties.field(field).text().unwrap_or_default());
         let mut pending = PendingManagement {
@@ -344,15 +310,12 @@ impl Amqp10Connection {
             message_id: properties.field(PropertiesField::MessageId).clone(),
             operation: ManagementOperation::Other,
         };
-        match plan(number, method, target, &body)
-            .transpose()
-            .ok_or_else(|| {
-                error(
-                    "internal-error",
-                    format!("unknown request: {method} {target}"),
-                )
-            })? {
-            Ok((steps, operation)) => {
+        match plan(number, method, target, &body) {
+            Ok(None) => {
+                let text = format!("unknown request: {method} {target}");
+                return Err(error("internal-error", text));
+            }
+            Ok(Some((steps, operation))) => {
                 pending.operation = operation;
                 self.start_job(steps, JobEnd::Management(Box::new(pending)));
             }
@@ -378,18 +341,11 @@ impl Amqp10Connection {
             (Some(cause), operation) => {
                 (failure_status(&cause, operation), Value::String(cause.text))
             }
-            (None, ManagementOperation::PutQueue) => {
-                info.map_or((404, Value::string("the queue has been deleted")), |info| {
-                    (
-                        if results.existed == Some(true) {
-                            200
-                        } else {
-                            201
-                        },
-                        info,
-                    )
-                })
-            }
+            (None, ManagementOperation::PutQueue) => match info {
+                None => (404, Value::string("the queue has been deleted")),
+                Some(info) if results.existed == Some(true) => (200, info),
+                Some(info) => (201, info),
+            },
             (None, ManagementOperation::GetQueue(queue)) => {
                 (200, info.unwrap_or_else(|| volatile_queue_info(queue)))
             }

@@ -44,6 +44,7 @@ fn channel_of(session: u16) -> ChannelId {
 }
 
 /// The state of one AMQP 1.0 connection.
+#[derive(Default)]
 pub struct Amqp10Connection {
     io: SessionIo,
     settings: Arc<Amqp10Settings>,
@@ -79,26 +80,10 @@ impl Amqp10Connection {
     #[must_use]
     pub fn new(settings: Arc<Amqp10Settings>, peer: Amqp10Peer) -> Self {
         Self {
-            io: SessionIo::default(),
             channel_max: settings.sessions_max - 1,
             settings,
             peer,
-            phase: HandshakePhase::SaslHeader,
-            container_id: String::new(),
-            frame_bytes_max: 0,
-            sessions: BTreeMap::new(),
-            consumers: HashMap::default(),
-            jobs: VecDeque::new(),
-            watched: BTreeSet::new(),
-            requests: VecDeque::new(),
-            settlements: Vec::new(),
-            touched: Vec::new(),
-            transactions: BTreeMap::new(),
-            last_transaction: 0,
-            is_blocked: false,
-            may_finish_message: false,
-            encoder: MessageEncoder::default(),
-            last_publisher: 0,
+            ..Self::default()
         }
     }
 
@@ -262,20 +247,16 @@ impl ProtocolSession for Amqp10Connection {
     fn task_done(&mut self, result: Amqp10Lookup) {
         match result {
             Amqp10Lookup::Activity(consumer, is_active) => {
-                return self.on_activity(consumer, is_active).unwrap_or_default();
+                self.on_activity(consumer, is_active);
             }
-            Amqp10Lookup::Deleted(queue) => return self.detach_publishers(queue),
-            _ => {}
-        }
-        self.answer_job(|results| match result {
-            Amqp10Lookup::Queue(queue) => {
+            Amqp10Lookup::Deleted(queue) => self.detach_publishers(queue),
+            Amqp10Lookup::Queue(queue) => self.answer_job(|results| {
                 results.existed.get_or_insert(queue.is_some());
                 results.queue = queue;
-            }
-            Amqp10Lookup::Target(result) => results.error = result.err(),
-            Amqp10Lookup::Bindings(bindings) => results.bindings = bindings,
-            Amqp10Lookup::Activity(..) | Amqp10Lookup::Deleted(_) => {}
-        });
+            }),
+            Amqp10Lookup::Target(check) => self.answer_job(|results| results.error = check.err()),
+            Amqp10Lookup::Bindings(found) => self.answer_job(|results| results.bindings = found),
+        }
     }
 
     fn send_heartbeat(&mut self) {

@@ -13,6 +13,7 @@ use leveret_client::{
 };
 use leveret_transport::{SessionIo, SessionRequest};
 
+use super::incoming::released;
 use super::jobs::{JobEnd, JobStep};
 use super::session::{HeldFrame, LinkEnd, LinkSession};
 use super::{Amqp10Connection, Amqp10Request, channel_of};
@@ -106,8 +107,8 @@ impl OutgoingLink {
 }
 
 /// Returns the settlement for an outcome. A settled delivery without one is released.
-pub(super) fn settle_outcome(state: &Value) -> Option<SettleOutcome> {
-    Some(match state.code() {
+pub(super) fn settle_outcome(state: &Value) -> Result<SettleOutcome, Amqp10Error> {
+    Ok(match state.code() {
         Some(descriptor::ACCEPTED) => SettleOutcome::Ack,
         Some(descriptor::REJECTED) => SettleOutcome::Reject,
         Some(descriptor::MODIFIED) if state.field(ModifiedField::UndeliverableHere).is_true() => {
@@ -119,7 +120,8 @@ pub(super) fn settle_outcome(state: &Value) -> Option<SettleOutcome> {
         Some(descriptor::MODIFIED | descriptor::RELEASED | descriptor::RECEIVED) => {
             SettleOutcome::Requeue
         }
-        _ => state.is_null().then_some(SettleOutcome::Requeue)?,
+        _ if state.is_null() => SettleOutcome::Requeue,
+        _ => return Err(error("not-implemented", "the delivery state is unknown")),
     })
 }
 
@@ -402,8 +404,7 @@ impl Amqp10Connection {
                 state,
             );
         }
-        let outcome = settle_outcome(state)
-            .ok_or_else(|| error("not-implemented", "the delivery state is unknown"))?;
+        let outcome = settle_outcome(state)?;
         let settlements = if is_settled {
             &mut self.settlements
         } else {
@@ -424,14 +425,7 @@ impl Amqp10Connection {
             .filter(|_| !is_settled)
         {
             // This settles it before the answer that confirms the client's outcome.
-            self.send(
-                number,
-                &settled_by_sender(
-                    id as u32,
-                    id as u32,
-                    Value::composite(descriptor::RELEASED, []),
-                ),
-            );
+            self.send(number, &settled_by_sender(id as u32, id as u32, released()));
         }
         Ok(())
     }

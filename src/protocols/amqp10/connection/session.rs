@@ -10,7 +10,7 @@ use leveret_client::{ChannelRequest, Lease, SettleOutcome, Settlement};
 use leveret_transport::SessionIo;
 
 use super::incoming::{IncomingLink, OutcomeRange, UnconfirmedTransfer};
-use super::jobs::{JobEnd, JobStep};
+use super::jobs::{JobEnd, JobStep, delete_queue};
 use super::outgoing::OutgoingLink;
 use super::run_map::RunMap;
 use super::{Amqp10Connection, send};
@@ -366,18 +366,8 @@ impl Amqp10Connection {
             .get_mut(&number)
             .and_then(|session| session.links.remove(&handle))
             .ok_or_else(|| unattached(handle))?;
-        self.release_link(
-            number,
-            handle,
-            link,
-            Value::composite(
-                descriptor::DETACH,
-                [
-                    Value::UInt(handle),
-                    Value::Boolean(detach.field(DetachField::Closed).is_true()),
-                ],
-            ),
-        );
+        let is_closed = detach.field(DetachField::Closed).is_true();
+        self.release_link(number, handle, link, is_closed, Value::Null);
         Ok(())
     }
 
@@ -391,20 +381,19 @@ impl Amqp10Connection {
             .and_then(|(session, _)| session.links.get_mut(&handle))
         {
             let link = std::mem::replace(link, LinkEnd::Detached);
-            self.release_link(
-                number,
-                handle,
-                link,
-                Value::composite(
-                    descriptor::DETACH,
-                    [Value::UInt(handle), Value::Boolean(true), cause.value()],
-                ),
-            );
+            self.release_link(number, handle, link, true, cause.value());
         }
     }
 
-    /// Requeues a link's unsettled messages and deletes its temporary queue, and then sends `detach`.
-    fn release_link(&mut self, number: u16, handle: u32, link: LinkEnd, detach: Value) {
+    /// Requeues a link's unsettled messages and deletes its temporary queue, and then sends `detach` with `closed` and `cause`.
+    fn release_link(
+        &mut self,
+        number: u16,
+        handle: u32,
+        link: LinkEnd,
+        closed: bool,
+        cause: Value,
+    ) {
         self.commit_dispositions(number);
         self.keep_for_transactions(number, handle);
         let Some(session) = self.sessions.get_mut(&number) else {
@@ -443,12 +432,10 @@ impl Amqp10Connection {
             }
         };
         requests.extend(temporary_queue.map(delete_queue));
-        self.start_job(
-            requests
-                .into_iter()
-                .map(|request| JobStep::channel(number, request)),
-            JobEnd::Send(number, detach),
-        );
+        let fields = [Value::UInt(handle), Value::Boolean(closed), cause];
+        let detach = Value::composite(descriptor::DETACH, fields);
+        let step = |request| JobStep::channel(number, request);
+        self.start_job(requests.into_iter().map(step), JobEnd::Send(number, detach));
     }
 
     /// Ends a session, on the client's request or because of an error. Its channel requeues the unsettled messages.
@@ -493,14 +480,6 @@ impl Amqp10Connection {
             Some(session) if !session.has_received_end => session.has_sent_end = true,
             _ => drop(self.sessions.remove(&number)),
         }
-    }
-}
-
-fn delete_queue(queue: String) -> ChannelRequest {
-    ChannelRequest::DeleteQueue {
-        queue,
-        if_unused: false,
-        if_empty: false,
     }
 }
 

@@ -17,7 +17,7 @@ use super::jobs::{JobEnd, JobStep};
 use super::outgoing::{settle_outcome, settled_by_sender};
 use super::{Amqp10Connection, channel_of};
 use crate::frame::{Amqp10Error, error};
-use crate::message::sections;
+use crate::message::section_value;
 use crate::types::{Value, descriptor};
 
 const TRANSACTIONS_MAX: usize = 1024;
@@ -129,20 +129,13 @@ impl Amqp10Connection {
         (is_settled, has_timed_out): (bool, bool),
         state: &Value,
     ) -> Result<(), Amqp10Error> {
-        let outcome = settle_outcome(state.field(TransactionField::Outcome))
-            .ok_or_else(|| error("not-implemented", "the delivery state is unknown"))?;
+        let wanted = state.field(TransactionField::Outcome);
+        let outcome = settle_outcome(wanted)?;
         let Some(session) = self.sessions.get_mut(&number) else {
             return Ok(());
         };
-        let unsettled_state = (!is_settled).then(|| {
-            Value::composite(
-                state
-                    .field(TransactionField::Outcome)
-                    .code()
-                    .unwrap_or(descriptor::RELEASED),
-                [],
-            )
-        });
+        let code = wanted.code().unwrap_or(descriptor::RELEASED);
+        let unsettled_state = (!is_settled).then(|| Value::composite(code, []));
         let settlement = |(delivery, (_, lease))| TransactionalSettlement {
             session: number,
             delivery,
@@ -176,13 +169,8 @@ impl Amqp10Connection {
         delivery: &IncomingDelivery,
         message: &[u8],
     ) -> Result<(), Amqp10Error> {
-        let body = sections(message)
-            .flatten()
-            .find(|section| section.code == descriptor::VALUE)
-            .and_then(|section| section.decode().ok());
-        let (request, known) = (body.unwrap_or_default(), |id: &u64| {
-            self.transactions.contains_key(id)
-        });
+        let request = section_value(message, descriptor::VALUE).unwrap_or_default();
+        let known = |id: &u64| self.transactions.contains_key(id);
         let state = match (request.code(), transaction_id(&request).ok().filter(known)) {
             (Some(descriptor::DECLARE), _) if !request.field(DeclareField::GlobalId).is_null() => {
                 rejected(&error(
@@ -233,9 +221,9 @@ impl Amqp10Connection {
                 ));
             }
         };
-        self.open_session(number)
-            .into_iter()
-            .for_each(|(session, _)| session.add_outcome(delivery.id, state.clone()));
+        if let Some((session, _)) = self.open_session(number) {
+            session.add_outcome(delivery.id, state);
+        }
         Ok(())
     }
 
