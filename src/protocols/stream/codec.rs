@@ -126,13 +126,7 @@ pub enum StreamRequest {
         reference: String,
         stream: String,
     },
-    Subscribe {
-        id: u8,
-        stream: String,
-        start: StreamStart,
-        credit: u16,
-        properties: TextMap,
-    },
+    Subscribe(StreamSubscribe),
     Unsubscribe(u8),
     Create(String, TextMap),
     Delete(String),
@@ -148,6 +142,16 @@ pub enum StreamRequest {
         arguments: TextMap,
     },
     DeleteSuperStream(String),
+}
+
+/// The fields of a Subscribe.
+#[derive(Clone, Debug, PartialEq)]
+pub struct StreamSubscribe {
+    pub id: u8,
+    pub stream: String,
+    pub start: StreamStart,
+    pub credit: u16,
+    pub properties: TextMap,
 }
 
 pub struct FieldReader(pub Bytes);
@@ -242,7 +246,7 @@ impl FieldReader {
                 reference: self.text()?,
                 stream: self.text()?,
             },
-            key::SUBSCRIBE => StreamRequest::Subscribe {
+            key::SUBSCRIBE => StreamRequest::Subscribe(StreamSubscribe {
                 id: self.u8()?,
                 stream: self.text()?,
                 start: self.start()??,
@@ -252,7 +256,7 @@ impl FieldReader {
                 } else {
                     self.map()?
                 },
-            },
+            }),
             key::UNSUBSCRIBE => StreamRequest::Unsubscribe(self.u8()?),
             key::CREATE => StreamRequest::Create(self.text()?, self.map()?),
             key::DELETE => StreamRequest::Delete(self.text()?),
@@ -387,13 +391,13 @@ mod test {
             &b"\0\0\0\x18\0\x07\0\x01\0\0\0\x09\x02\0\x01s\0\x04\0\0\0\0\0\0\0\x05\0\x0a\0\0\0\x65"
                 [..],
         );
-        let subscribe = StreamRequest::Subscribe {
+        let subscribe = StreamRequest::Subscribe(StreamSubscribe {
             id: 2,
             stream: "s".into(),
             start: StreamStart::Offset(5),
             credit: 10,
             properties: vec![],
-        };
+        });
         assert_eq!(
             decode_command(&mut input, 100),
             Ok(Some(StreamCommand::Request(key::SUBSCRIBE, 9, subscribe)))

@@ -45,6 +45,18 @@ pub struct GroupMember {
     pub(crate) partition: u32,
 }
 
+impl GroupMember {
+    /// Applies an action for its consumer to its group.
+    async fn track(
+        &self,
+        broker: &Broker,
+        action: fn(ConsumerId) -> TrackingAction,
+    ) -> Option<TrackingResult> {
+        let tracked = broker.track_stream(&self.stream, &self.group, action(self.consumer));
+        tracked.await.ok()
+    }
+}
+
 /// An operation that a session requests. Those with a member end when its subscription does.
 pub enum StreamTask {
     /// Finds streams for which the user has this permission, or else any.
@@ -147,14 +159,10 @@ async fn await_turn(
     is_active: bool,
 ) -> Option<StreamTaskResult> {
     loop {
-        let GroupMember {
-            stream,
-            group,
-            consumer,
-            ..
-        } = &*member.upgrade()?;
+        let member = member.upgrade()?;
+        let (stream, consumer) = (&member.stream, member.consumer);
         let query = StreamQuery {
-            member: Some((group.clone(), *consumer)),
+            member: Some((member.group.clone(), consumer)),
             ..StreamQuery::new(stream.id)
         };
         let changed = broker.turn_changed(stream.id);
@@ -163,16 +171,12 @@ async fn await_turn(
         let is_due = match view {
             Some(view) if is_active => !view.is_chosen,
             Some(view) if view.may_activate => {
-                broker
-                    .track_stream(stream, group, TrackingAction::Activate(*consumer))
-                    .await
-                    .ok()?
-                    == TrackingResult::Done
+                member.track(broker, TrackingAction::Activate).await? == TrackingResult::Done
             }
             _ => false,
         };
         if is_due {
-            return Some(StreamTaskResult::Turn(*consumer, !is_active));
+            return Some(StreamTaskResult::Turn(consumer, !is_active));
         }
         _ = tokio::time::timeout(
             if is_next {
@@ -281,16 +285,8 @@ async fn run(
         }
         StreamTask::AwaitTurn(member, resigns) => {
             if resigns {
-                let GroupMember {
-                    stream,
-                    group,
-                    consumer,
-                    ..
-                } = &*member.upgrade()?;
-                broker
-                    .track_stream(stream, group, TrackingAction::Resign(*consumer))
-                    .await
-                    .ok()?;
+                let member = member.upgrade()?;
+                member.track(broker, TrackingAction::Resign).await?;
             }
             await_turn(broker, &member, false).await?
         }

@@ -17,8 +17,8 @@ use leveret_topology::{Permission, QueueRecord};
 use leveret_transport::{SessionIo, SessionRequest};
 
 use super::requests::{NextStage, REFERENCE_BYTES_MAX, find, task};
-use super::{PendingRequest, StreamSession, on_channel};
-use crate::codec::{StreamRequest, TextMap, code, key, put_frame};
+use super::{StageResults, StreamSession, on_channel};
+use crate::codec::{StreamSubscribe, TextMap, code, key, put_frame};
 use crate::tasks::{GroupMember, StreamTask};
 
 /// The most bytes of a chunk's entries, unless the client's frames are smaller or a single message is larger.
@@ -141,23 +141,17 @@ impl StreamSession {
             .find(|subscription| subscription.consumer == consumer)
     }
 
-    pub(super) fn subscribe(&self, pending: &PendingRequest) -> NextStage {
-        let StreamRequest::Subscribe {
-            id,
-            stream,
-            properties,
-            ..
-        } = &pending.request
-        else {
-            return Err(code::INTERNAL_ERROR);
-        };
-        let (group, results) = (
-            property(properties, "name")
-                .filter(|name| (1..=REFERENCE_BYTES_MAX).contains(&name.len())),
-            &pending.results,
-        );
-        match (pending.stage, is_single_active(properties)) {
-            (0, _) => find(stream, Permission::Read),
+    pub(super) fn subscribe(
+        &self,
+        request: &StreamSubscribe,
+        stage: u8,
+        results: &StageResults,
+    ) -> NextStage {
+        let (id, properties) = (&request.id, &request.properties);
+        let group = property(properties, "name")
+            .filter(|name| (1..=REFERENCE_BYTES_MAX).contains(&name.len()));
+        match (stage, is_single_active(properties)) {
+            (0, _) => find(&request.stream, Permission::Read),
             (1, _) if results.stream().is_ok() && self.subscriptions.contains_key(id) => {
                 Err(code::SUBSCRIPTION_EXISTS)
             }
@@ -194,7 +188,7 @@ impl StreamSession {
                 task(StreamTask::FindSuperStream(name.to_owned()))
             }),
             (3, true) => {
-                let member = member_of(pending).ok_or(code::INTERNAL_ERROR)?;
+                let member = member_of(request, results).ok_or(code::INTERNAL_ERROR)?;
                 task(StreamTask::Track(
                     member.stream,
                     member.group,
@@ -207,54 +201,39 @@ impl StreamSession {
     }
 
     /// Starts a subscription after its response, or cancels its consumer if it has failed.
-    pub(super) fn finish_subscribe(&mut self, pending: &PendingRequest, outcome: u16) {
-        let (
-            StreamRequest::Subscribe {
-                id,
-                start,
-                credit,
-                properties,
-                ..
-            },
-            Some(consumer),
-            Ok(stream),
-        ) = (
-            &pending.request,
-            pending.results.consumer,
-            pending.results.stream(),
-        )
-        else {
+    pub(super) fn finish_subscribe(
+        &mut self,
+        request: &StreamSubscribe,
+        results: &StageResults,
+        outcome: u16,
+    ) {
+        let (Some(consumer), Ok(stream)) = (results.consumer, results.stream()) else {
             return;
         };
         if outcome != code::OK {
             return self.cancel_in_background(consumer);
         }
         self.watch(&stream);
-        let member = member_of(pending)
-            .filter(|_| is_single_active(properties))
+        let member = member_of(request, results)
+            .filter(|_| is_single_active(&request.properties))
             .map(Arc::new);
         match &member {
-            Some(member) => self
-                .requests
-                .push_back(SessionRequest::Task(StreamTask::AwaitTurn(
-                    Arc::downgrade(member),
-                    false,
-                ))),
+            Some(member) => self.start_task(StreamTask::AwaitTurn(Arc::downgrade(member), false)),
             // The consumer was attached at the end of the stream.
             None => {
-                self.requests.extend(
-                    (*start != StreamStart::Next)
-                        .then_some(SessionRequest::Seek(consumer, *start, None)),
-                );
+                if request.start != StreamStart::Next {
+                    let seek = SessionRequest::Seek(consumer, request.start, None);
+                    self.requests.push_back(seek);
+                }
                 self.start_reading(consumer);
             }
         }
         let subscription = StreamSubscription {
             stream,
             consumer,
-            properties: properties.clone(),
-            start: *start,
-            credit: (*credit).into(),
+            properties: request.properties.clone(),
+            start: request.start,
+            credit: request.credit.into(),
             is_active: member.is_none(),
             member,
             update: None,
@@ -263,7 +242,7 @@ impl StreamSession {
             consumed: 0,
             last_offset: None,
         };
-        self.subscriptions.insert(*id, subscription);
+        self.subscriptions.insert(request.id, subscription);
     }
 
     /// Lets a consumer's deliveries go on. Only the subscription's own credit limits them.
@@ -367,23 +346,14 @@ impl StreamSession {
         else {
             return;
         };
-        (
-            subscription.is_active,
-            subscription.chunk,
-            subscription.update,
-        ) = (
-            false,
-            OpenChunk::default(),
-            Some((correlation, becomes_active)),
-        );
+        subscription.is_active = false;
+        subscription.chunk = OpenChunk::default();
+        subscription.update = Some((correlation, becomes_active));
         self.send(key::CONSUMER_UPDATE, |out| {
             out.put_u32(correlation);
             out.put_slice(&[id, becomes_active.into()]);
         });
-        self.requests
-            .push_back(SessionRequest::Task(StreamTask::AwaitUpdateTimeout(
-                correlation,
-            )));
+        self.start_task(StreamTask::AwaitUpdateTimeout(correlation));
     }
 
     fn updating(&mut self, correlation: u32) -> Option<&mut StreamSubscription> {
@@ -406,9 +376,7 @@ impl StreamSession {
         let (start, weak) = (start.unwrap_or(subscription.start), Arc::downgrade(&member));
         subscription.is_active = is_active;
         if !is_active {
-            return self
-                .requests
-                .push_back(SessionRequest::Task(StreamTask::AwaitTurn(weak, true)));
+            return self.start_task(StreamTask::AwaitTurn(weak, true));
         }
         self.requests.push_back(SessionRequest::Seek(
             member.consumer,
@@ -417,10 +385,9 @@ impl StreamSession {
         ));
         self.start_reading(member.consumer);
         // The first member of partition 0 keeps its turn when others join.
-        self.requests.extend(
-            (member.partition > 0)
-                .then(|| SessionRequest::Task(StreamTask::AwaitDisplacement(weak))),
-        );
+        if member.partition > 0 {
+            self.start_task(StreamTask::AwaitDisplacement(weak));
+        }
     }
 
     pub(super) fn on_update_timeout(&mut self, correlation: u32) {
@@ -435,25 +402,16 @@ impl StreamSession {
     }
 }
 
-fn member_of(pending: &PendingRequest) -> Option<GroupMember> {
-    let (
-        StreamRequest::Subscribe {
-            stream, properties, ..
-        },
-        results,
-    ) = (&pending.request, &pending.results)
-    else {
-        return None;
-    };
+fn member_of(request: &StreamSubscribe, results: &StageResults) -> Option<GroupMember> {
     let partition = results
         .super_stream
         .partitions
         .iter()
-        .position(|(partition, _)| partition == stream)
+        .position(|(partition, _)| *partition == request.stream)
         .unwrap_or(0) as u32;
     Some(GroupMember {
         stream: results.stream().ok()?,
-        group: property(properties, "name")?.to_owned(),
+        group: property(&request.properties, "name")?.to_owned(),
         consumer: results.consumer?,
         partition,
     })

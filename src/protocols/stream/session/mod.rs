@@ -85,6 +85,7 @@ struct PendingRequest {
 }
 
 /// The state of one connection.
+#[derive(Default)]
 pub struct StreamSession {
     io: SessionIo,
     settings: Arc<StreamSettings>,
@@ -118,25 +119,10 @@ impl StreamSession {
     #[must_use]
     pub fn new(settings: Arc<StreamSettings>, peer: StreamPeer) -> Self {
         Self {
-            io: SessionIo::default(),
             settings,
             peer,
-            stage: HandshakeStage::Start,
-            client_properties: Vec::new(),
-            login: (String::new(), None),
             frame_bytes_max: HANDSHAKE_FRAME_BYTES_MAX,
-            takes_deliver_v2: false,
-            user: String::new(),
-            pending: None,
-            requests: VecDeque::new(),
-            publishers: BTreeMap::new(),
-            publishing: None,
-            wasted_bytes: 0,
-            unconfirmed: UnconfirmedRecords::default(),
-            subscriptions: BTreeMap::new(),
-            settlements: Vec::new(),
-            watched: BTreeSet::new(),
-            counter: 0,
+            ..Self::default()
         }
     }
 
@@ -173,10 +159,14 @@ impl StreamSession {
         self.io.close(reason, CloseCode::Normal);
     }
 
+    /// Starts a task that no request waits for.
+    fn start_task(&mut self, task: StreamTask) {
+        self.requests.push_back(SessionRequest::Task(task));
+    }
+
     fn watch(&mut self, stream: &QueueRecord) {
         if self.watched.insert(stream.id) {
-            self.requests
-                .push_back(SessionRequest::Task(StreamTask::AwaitDeletion(stream.id)));
+            self.start_task(StreamTask::AwaitDeletion(stream.id));
         }
     }
 
@@ -184,22 +174,13 @@ impl StreamSession {
     fn drop_stream(&mut self, id: QueueId) {
         self.flush_output();
         let mut name = None;
-        self.publishers.retain(|_, publisher| {
-            (publisher.stream.id == id)
-                .then(|| name = Some(publisher.stream.name.clone()))
-                .is_none()
-        });
-        let dropped: Vec<u8> = self
+        for (_, publisher) in self.publishers.extract_if(.., |_, one| one.stream.id == id) {
+            name = Some(publisher.stream.name.clone());
+        }
+        let dropped = self
             .subscriptions
-            .iter()
-            .filter(|(_, one)| one.stream.id == id)
-            .map(|(number, _)| *number)
-            .collect();
-        for subscription in dropped
-            .iter()
-            .filter_map(|number| self.subscriptions.remove(number))
-            .collect::<Vec<_>>()
-        {
+            .extract_if(.., |_, one| one.stream.id == id);
+        for (_, subscription) in Vec::from_iter(dropped) {
             self.cancel_in_background(subscription.consumer);
             name = Some(subscription.stream.name.clone());
         }

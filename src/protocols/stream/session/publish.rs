@@ -156,17 +156,12 @@ impl StreamSession {
             _ => {
                 let (stream, serial) = (results.stream()?, self.next_number());
                 self.watch(&stream);
-                let (routing_key, reference, converter) = (
-                    name.to_owned().into(),
-                    reference.to_owned(),
-                    MessageConverter::for_stream_user(&self.user),
-                );
                 let publisher = StreamPublisher {
                     serial,
                     stream,
-                    routing_key,
-                    reference,
-                    converter,
+                    routing_key: name.to_owned().into(),
+                    reference: reference.to_owned(),
+                    converter: MessageConverter::for_stream_user(&self.user),
                     confirmed: Vec::new(),
                     failed_id: None,
                     counts: [0; 3],
@@ -358,13 +353,11 @@ impl StreamSession {
     }
 
     pub(super) fn send_confirms(&mut self) {
+        if self.io.closed.is_some() {
+            return;
+        }
         let ids_max = (self.frame_bytes_max as usize / 8).saturating_sub(2).max(1);
-        for (number, publisher) in self
-            .publishers
-            .iter_mut()
-            .filter(|_| self.io.closed.is_none())
-            .collect::<Vec<_>>()
-        {
+        for (number, publisher) in &mut self.publishers {
             for ids in publisher.confirmed.chunks(ids_max) {
                 self.io.output.send(|out| {
                     put_frame(out, key::PUBLISH_CONFIRM, 1, |out| {

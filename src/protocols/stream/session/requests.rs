@@ -107,7 +107,7 @@ impl StreamSession {
                     .remove(id)
                     .map_or(code::NO_PUBLISHER, |_| code::OK))
             }
-            (StreamRequest::Subscribe { .. }, _) => self.subscribe(pending),
+            (StreamRequest::Subscribe(request), stage) => self.subscribe(request, stage, results),
             (StreamRequest::Unsubscribe(id), 0) => {
                 let consumer = self
                     .subscriptions
@@ -279,8 +279,8 @@ impl StreamSession {
             }
             _ => self.respond(pending, outcome, |_| ()),
         }
-        if matches!(pending.request, StreamRequest::Subscribe { .. }) {
-            self.finish_subscribe(pending, outcome);
+        if let StreamRequest::Subscribe(request) = &pending.request {
+            self.finish_subscribe(request, results, outcome);
         }
     }
 }
