@@ -93,37 +93,23 @@ impl MqttSubscription {
         if let Some(stored) = &self.stored_arguments {
             return (**stored).clone();
         }
-        let (
-            key,
-            SubscriptionOptions {
-                qos,
-                no_local,
-                retain_as_published,
-                retain_handling,
-                id,
-            },
-        ) = (mapping.key(self.filter()), self.options);
+        let (key, options) = (mapping.key(self.filter()), self.options);
         let mut arguments = Vec::from_iter(
             (mapping.filter(&key) != self.filter()).then(|| (FILTER, long_string(self.filter()))),
         );
-        if version == MqttVersion::V5 || qos == 2 || no_local {
-            let options = [
-                ("qos", AMQPValue::ShortShortUInt(qos)),
-                (
-                    "retain-handling",
-                    AMQPValue::ShortShortUInt(retain_handling),
-                ),
-                ("no-local", AMQPValue::Boolean(no_local)),
-                (
-                    "retain-as-published",
-                    AMQPValue::Boolean(retain_as_published),
-                ),
-            ];
-            let options = table(
-                options
-                    .into_iter()
-                    .chain(id.map(|id| ("id", AMQPValue::LongUInt(id)))),
-            );
+        if version == MqttVersion::V5 || options.qos == 2 || options.no_local {
+            let numbers = [
+                ("qos", options.qos),
+                ("retain-handling", options.retain_handling),
+            ]
+            .map(|(name, number)| (name, AMQPValue::ShortShortUInt(number)));
+            let flags = [
+                ("no-local", options.no_local),
+                ("retain-as-published", options.retain_as_published),
+            ]
+            .map(|(name, flag)| (name, AMQPValue::Boolean(flag)));
+            let id = options.id.map(|id| ("id", AMQPValue::LongUInt(id)));
+            let options = table(numbers.into_iter().chain(flags).chain(id));
             arguments.extend([
                 ("x-binding-key", long_string(&key)),
                 (OPTIONS, AMQPValue::FieldTable(options)),

@@ -11,7 +11,9 @@ use leveret_core::Publication;
 use leveret_transport::SessionLogin;
 
 use crate::commits::CommittedTransaction;
-use crate::destination::{StompDestination, TEMP_QUEUE, consumer_arguments, is_durable, number};
+use crate::destination::{
+    StompDestination, TEMP_QUEUE, consumer_arguments, is_durable, number, required_header,
+};
 use crate::error::StompError;
 use crate::frame::StompFrame;
 use crate::message::properties_of;
@@ -125,17 +127,11 @@ fn limit_reached(what: &str) -> StompError {
     .into()
 }
 
-fn consume(
-    queue: String,
-    subscription: StompSubscription,
-    prefetch: u16,
-    arguments: FieldTable,
-) -> SessionStep {
-    let (tag, no_ack) = (subscription.tag.clone(), subscription.mode == AckMode::Auto);
+fn consume(subscription: StompSubscription, prefetch: u16, arguments: FieldTable) -> SessionStep {
     let request = ConsumeRequest {
-        queue,
-        tag,
-        no_ack,
+        queue: subscription.queue.clone(),
+        tag: subscription.tag.clone(),
+        no_ack: subscription.mode == AckMode::Auto,
         sends_settled: false,
         exclusive: false,
         arguments,
@@ -175,11 +171,13 @@ impl StompSession {
         }
     }
 
-    fn request(&mut self, request: ChannelRequest) {
-        self.steps.push(SessionStep::Request(Box::new((
-            request,
-            StepAnswer::Ignored,
-        ))));
+    pub(crate) fn request(&mut self, request: ChannelRequest) {
+        self.request_for(StepAnswer::Ignored, request);
+    }
+
+    fn request_for(&mut self, answer: StepAnswer, request: ChannelRequest) {
+        let step = SessionStep::Request(Box::new((request, answer)));
+        self.steps.push(step);
     }
 
     /// Declares a `/queue` destination at its first use. Later frames need not repeat its arguments.
@@ -217,19 +215,15 @@ impl StompSession {
             .filter(|name| !self.reply_queues.contains_key(name))
         {
             self.check_subscription_limit()?;
-            let (queue, arguments) = (String::new(), FieldTable::default());
-            let declaration = QueueDeclaration {
-                queue,
+            let declare = ChannelRequest::DeclareQueue(QueueDeclaration {
+                queue: String::new(),
                 passive: false,
                 durable: false,
                 exclusive: true,
                 auto_delete: true,
-                arguments,
-            };
-            self.steps.push(SessionStep::Request(Box::new((
-                ChannelRequest::DeclareQueue(declaration),
-                StepAnswer::ReplyQueue(name),
-            ))));
+                arguments: FieldTable::default(),
+            });
+            self.request_for(StepAnswer::ReplyQueue(name), declare);
         }
         let (exchange, routing_key) = destination.address(&self.settings.topic_exchange);
         // A buffered body must not keep the whole read buffer alive.
@@ -261,12 +255,8 @@ impl StompSession {
             queue: queue.clone(),
             is_topic: false,
         };
-        self.steps.run_first([consume(
-            queue.clone(),
-            subscription,
-            0,
-            FieldTable::default(),
-        )]);
+        self.steps
+            .run_first([consume(subscription, 0, FieldTable::default())]);
         self.reply_queues.insert(name, queue);
     }
 
@@ -323,18 +313,15 @@ impl StompSession {
         };
         // The consumer comes first, so that an auto-delete queue goes away if the binding is refused.
         let is_topic = matches!(destination, StompDestination::Topic(_));
-        self.steps.push(consume(
-            queue.clone(),
-            StompSubscription {
-                tag,
-                id,
-                mode,
-                queue: queue.clone(),
-                is_topic,
-            },
-            self.prefetch,
-            arguments,
-        ));
+        let subscription = StompSubscription {
+            tag,
+            id,
+            mode,
+            queue: queue.clone(),
+            is_topic,
+        };
+        self.steps
+            .push(consume(subscription, self.prefetch, arguments));
         if let (source, routing_key) = destination.address(&self.settings.topic_exchange)
             && !source.is_empty()
         {
@@ -368,23 +355,20 @@ impl StompSession {
             );
             return Err(StompError::new("No subscription found", detail));
         };
-        self.steps.push(SessionStep::Request(Box::new((
-            ChannelRequest::Cancel { consumer },
-            StepAnswer::Cancelled(consumer),
-        ))));
+        let cancel = ChannelRequest::Cancel { consumer };
+        self.request_for(StepAnswer::Cancelled(consumer), cancel);
         let subscription = &self.subscriptions[&consumer];
         if self.declared.get(&subscription.queue) == Some(&true) {
             self.declared.remove(&subscription.queue);
         }
-        let queue = (subscription.is_topic && is_durable(frame) == Some(true))
-            .then(|| subscription.queue.clone());
-        queue.into_iter().for_each(|queue| {
+        if subscription.is_topic && is_durable(frame) == Some(true) {
+            let queue = subscription.queue.clone();
             self.request(ChannelRequest::DeleteQueue {
                 queue,
                 if_unused: false,
                 if_empty: false,
-            })
-        });
+            });
+        }
         Ok(())
     }
 
@@ -514,13 +498,7 @@ impl StompSession {
 
     fn on_transaction(&mut self, frame: &StompFrame) -> Result<(), StompError> {
         let command = String::from_utf8_lossy(&frame.command);
-        let missing = || {
-            StompError::new(
-                "Missing transaction",
-                format!("\"{command}\" must include a 'transaction' header\n"),
-            )
-        };
-        let name = frame.header("transaction").ok_or_else(missing)?;
+        let name = required_header(frame, "transaction")?;
         if command == "BEGIN" {
             let transaction = StompTransaction {
                 steps: Vec::new(),

@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
 use md5::{Digest, Md5};
 
 use leveret_amqp::value::{long_string, table};
@@ -59,13 +60,7 @@ impl StompDestination {
     /// Parses the `destination` header of a SEND or SUBSCRIBE.
     pub fn of(frame: &StompFrame) -> Result<Self, StompError> {
         let command = String::from_utf8_lossy(&frame.command);
-        let missing = || {
-            StompError::new(
-                "Missing destination",
-                format!("\"{command}\" must include a 'destination' header\n"),
-            )
-        };
-        let text = String::from_utf8_lossy(frame.header("destination").ok_or_else(missing)?);
+        let text = String::from_utf8_lossy(required_header(frame, "destination")?);
         let invalid = |detail| StompError::new("Invalid destination", detail);
         if text.is_empty() {
             return Err(invalid("Destination cannot be blank".to_owned()));
@@ -177,6 +172,17 @@ impl StompDestination {
             URL_SAFE_NO_PAD.encode(suffix)
         ))
     }
+}
+
+pub(crate) fn required_header<'a>(
+    frame: &'a StompFrame,
+    name: &str,
+) -> Result<&'a Bytes, StompError> {
+    frame.header(name).ok_or_else(|| {
+        let command = String::from_utf8_lossy(&frame.command);
+        let detail = format!("\"{command}\" must include a '{name}' header\n");
+        StompError::new(&format!("Missing {name}"), detail)
+    })
 }
 
 pub(crate) fn is_durable(frame: &StompFrame) -> Option<bool> {

@@ -34,8 +34,9 @@ const PROTOCOLS: [[&str; 3]; 2] = [
     ["Web STOMP 1.0", "Web STOMP 1.1", "Web STOMP 1.2"],
 ];
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) enum ConnectState {
+    #[default]
     Waiting,
     /// The user name and the vhost, for an error.
     LoggingIn(Box<(String, String)>),
@@ -54,6 +55,7 @@ pub struct StompPeer {
 }
 
 /// The state of one STOMP connection.
+#[derive(Default)]
 pub struct StompSession {
     pub(crate) io: SessionIo,
     pub(crate) settings: Arc<StompSettings>,
@@ -91,32 +93,12 @@ impl StompSession {
     /// Creates a session that waits for CONNECT.
     #[must_use]
     pub fn new(settings: Arc<StompSettings>, peer: StompPeer) -> Self {
+        let id = URL_SAFE_NO_PAD.encode(rand::random::<[u8; 16]>());
         Self {
-            io: SessionIo::default(),
             settings,
             peer,
-            parser: StompParser::default(),
-            state: ConnectState::Waiting,
-            version: 0,
-            id: format!(
-                "session-{}",
-                URL_SAFE_NO_PAD.encode(rand::random::<[u8; 16]>())
-            ),
-            heartbeats: [0; 2],
-            steps: RequestQueue::default(),
-            receipt: None,
-            awaiting_receipt: Vec::new(),
-            declared: BTreeMap::new(),
-            reply_queues: BTreeMap::new(),
-            subscriptions: BTreeMap::new(),
-            prefetch: 0,
-            unacked: BTreeMap::new(),
-            last_tag: 0,
-            transactions: BTreeMap::new(),
-            gathered: GatheredTransactions::default(),
-            published: 0,
-            unconfirmed: 0,
-            receipts: BTreeMap::new(),
+            id: format!("session-{id}"),
+            ..Self::default()
         }
     }
 
@@ -139,6 +121,12 @@ impl StompSession {
         self.send("RECEIPT", b"", |frame| {
             frame.header("receipt-id", id);
         });
+    }
+
+    fn send_pending_receipt(&mut self) {
+        if let Some(id) = self.receipt.take() {
+            self.send_receipt(&id);
+        }
     }
 
     /// Sends an ERROR with one further header.
@@ -273,10 +261,7 @@ impl StompSession {
             client_id: None,
             info,
         })));
-        self.steps.push(SessionStep::Request(Box::new((
-            ChannelRequest::Open,
-            StepAnswer::Ignored,
-        ))));
+        self.request(ChannelRequest::Open);
         self.steps
             .extend(is_explicit.then_some(SessionStep::Connected));
         Ok(())
@@ -340,10 +325,7 @@ impl StompSession {
                 self.io.close(reason, CloseCode::InvalidPayload);
             }
             SessionStep::Disconnect => {
-                self.receipt
-                    .take()
-                    .into_iter()
-                    .for_each(|id| self.send_receipt(&id));
+                self.send_pending_receipt();
                 self.io.close("", CloseCode::Normal);
             }
         }
@@ -420,10 +402,7 @@ impl ProtocolSession for StompSession {
             if !self.steps.is_idle() {
                 break;
             }
-            self.receipt
-                .take()
-                .into_iter()
-                .for_each(|id| self.send_receipt(&id));
+            self.send_pending_receipt();
             if let Some(consumer) = self.awaiting_receipt.pop() {
                 return Some(SessionRequest::Channel(
                     CHANNEL,

@@ -66,27 +66,19 @@ impl MqttSession {
                 "enhanced authentication is not supported",
             ));
         }
+        let invalid_id = |text: &'static str| Err((reason::CLIENT_ID_NOT_VALID, text));
         if peer
             .required_client_id
             .as_ref()
             .is_some_and(|required| *required != connect.client_id)
         {
-            return Err((
-                reason::CLIENT_ID_NOT_VALID,
-                "the client ID differs from the one in the certificate",
-            ));
+            return invalid_id("the client ID differs from the one in the certificate");
         }
         if connect.client_id.is_empty() && !connect.clean_start && !is_v5 {
-            return Err((
-                reason::CLIENT_ID_NOT_VALID,
-                "a persistent session needs a client ID",
-            ));
+            return invalid_id("a persistent session needs a client ID");
         }
         if connect.client_id.len() > CLIENT_ID_BYTES_MAX {
-            return Err((
-                reason::CLIENT_ID_NOT_VALID,
-                "the client ID is longer than 1,024 bytes",
-            ));
+            return invalid_id("the client ID is longer than 1,024 bytes");
         }
         let is_assigned = connect.client_id.is_empty();
         self.client_id = if is_assigned {

@@ -103,12 +103,10 @@ impl Frontend for MqttSession {
     fn shut_down(&mut self, error: &BrokerError) {
         let code = match error.cause {
             ErrorCause::SessionTakenOver => return self.begin_leaving(),
-            _ if !self.is_accepted => reason::SERVER_UNAVAILABLE,
-
             ErrorCause::CredentialExpired => reason::MAXIMUM_CONNECT_TIME,
             _ => reason::ADMINISTRATIVE_ACTION,
         };
-        self.fail(code, &error.text);
+        self.dismiss(code, &error.text);
     }
 
     fn backlog_limit(&self, consumer: ConsumerId) -> Option<u32> {

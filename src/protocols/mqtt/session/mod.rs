@@ -101,6 +101,7 @@ struct SaveProgress {
 }
 
 /// The state of one MQTT connection.
+#[derive(Default)]
 pub struct MqttSession {
     io: SessionIo,
     settings: Arc<MqttSettings>,
@@ -149,29 +150,9 @@ impl MqttSession {
             },
             settings,
             peer: Some(Box::new(peer)),
-            version: None,
-            client_id: Box::default(),
-            is_accepted: false,
-            has_requested_session: false,
             expiry: Some(Millis(0)),
-            is_persistent: false,
-            discards_will: false,
             packet_bytes_max: u32::MAX,
-            steps: RequestQueue::default(),
-            step_bytes: 0,
-            filters: FilterChanges::default(),
-            subscriptions: SessionSubscriptions::default(),
-            has_no_local: false,
-            is_bridge: false,
-            departure: None,
-            consumers: Vec::new(),
-            has_queue: [false; 2],
-            settlements: Vec::new(),
-            flows: None,
-            saves: SaveProgress::default(),
-            gated: VecDeque::new(),
-            inbound: InboundState::default(),
-            outbound: OutboundState::default(),
+            ..Self::default()
         }
     }
 
@@ -238,6 +219,14 @@ impl MqttSession {
         self.io.close(text, close_code);
     }
 
+    /// Like [`Self::fail`], with a code that only DISCONNECT may have. Before CONNACK, the server is unavailable instead.
+    fn dismiss(&mut self, code: u8, text: &str) {
+        match self.is_accepted {
+            true => self.fail(code, text),
+            false => self.fail(reason::SERVER_UNAVAILABLE, text),
+        }
+    }
+
     fn reason_code(&self, error: &BrokerError) -> u8 {
         match error.code {
             ErrorCode::AccessRefused | ErrorCode::NotAllowed => reason::NOT_AUTHORIZED,
@@ -295,28 +284,17 @@ impl MqttSession {
 
     /// Runs a step, and returns its request if it has one.
     fn run_step(&mut self, step: MqttStep) -> Option<MqttRequest> {
-        let request = match step {
+        match step {
             MqttStep::Publish(publish) => return self.publish(*publish),
             MqttStep::Consume(queue, qos) => return Some(self.consume(queue, qos)),
-            MqttStep::Login(login) => Some(SessionRequest::Login(login)),
-            MqttStep::Request(request) => Some(SessionRequest::Channel(MAIN, *request)),
+            MqttStep::Login(login) => return Some(self.awaited(SessionRequest::Login(login))),
+            MqttStep::Request(request) => {
+                return Some(self.awaited(SessionRequest::Channel(MAIN, *request)));
+            }
             MqttStep::Task(task) => {
                 self.has_requested_session = true;
-                Some(SessionRequest::Task(*task))
+                return Some(self.awaited(SessionRequest::Task(*task)));
             }
-            other => {
-                self.run_local_step(other);
-                None
-            }
-        };
-        if request.is_some() {
-            self.steps.await_answer(Awaited::Answer);
-        }
-        request
-    }
-
-    fn run_local_step(&mut self, step: MqttStep) {
-        match step {
             MqttStep::UseQueue(queue, qos) => self.use_queue(queue, qos),
             MqttStep::Accept(is_present, properties) => self.accept(is_present, &properties),
             MqttStep::Subscribe(filter) => self.subscribe(&filter.0, filter.1),
@@ -329,8 +307,14 @@ impl MqttSession {
                 .pending
                 .push(PendingChange::Acknowledge(id, is_subscribe)),
             MqttStep::Disconnect(code, expiry_s) => self.on_disconnect(code, expiry_s),
-            _ => {}
         }
+        None
+    }
+
+    /// Makes the later steps wait for the answer to a request.
+    fn awaited(&mut self, request: MqttRequest) -> MqttRequest {
+        self.steps.await_answer(Awaited::Answer);
+        request
     }
 
     fn next_step(&mut self) -> Option<MqttStep> {
@@ -502,13 +486,6 @@ impl ProtocolSession for MqttSession {
     }
 
     fn stop(&mut self) {
-        self.fail(
-            if self.is_accepted {
-                reason::SERVER_SHUTTING_DOWN
-            } else {
-                reason::SERVER_UNAVAILABLE
-            },
-            "the node is shutting down",
-        );
+        self.dismiss(reason::SERVER_SHUTTING_DOWN, "the node is shutting down");
     }
 }

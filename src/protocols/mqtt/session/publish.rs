@@ -340,32 +340,23 @@ impl MqttSession {
                     "a queue refused a message, or it may not have been stored",
                 );
             }
+            let mut needs_saves = 0;
             if qos == 2 && has_failed {
                 self.flows().inbound.remove(&id);
                 self.require_save();
+                needs_saves = self.saves.wanted;
             } else if qos == 2 {
                 self.flows()
                     .inbound
                     .entry(id)
                     .and_modify(|flow| flow.is_stored = true);
             }
-            let needs_saves = if qos == 2 && has_failed {
-                self.saves.wanted
+            let kind = if qos == 1 {
+                AckKind::PubAck
             } else {
-                0
+                AckKind::PubRec
             };
-            self.send_in_order(
-                needs_saves,
-                GatedOutput::Ack(
-                    if qos == 1 {
-                        AckKind::PubAck
-                    } else {
-                        AckKind::PubRec
-                    },
-                    id,
-                    code,
-                ),
-            );
+            self.send_in_order(needs_saves, GatedOutput::Ack(kind, id, code));
         }
     }
 

@@ -44,14 +44,7 @@ impl MqttSession {
         if std::mem::replace(&mut departure.is_quiet, is_idle)
             || departure.deadline <= self.io.timers.now()
         {
-            self.fail(
-                if self.is_accepted {
-                    reason::SESSION_TAKEN_OVER
-                } else {
-                    reason::SERVER_UNAVAILABLE
-                },
-                TAKEN_OVER,
-            );
+            self.dismiss(reason::SESSION_TAKEN_OVER, TAKEN_OVER);
         } else {
             self.io.timers.set_own(QUIET_TIME);
         }

@@ -17,13 +17,14 @@ const SHARDS_MIN: usize = 8;
 const SHARDS_MAX: usize = 64;
 
 impl MqttServer {
+    pub(super) fn declared_shards(&self, vhost: &str) -> Option<MqttShards> {
+        let topology = self.broker.topology();
+        topology.read(|topology| topology.mqtt().shards(vhost))
+    }
+
     /// Returns a vhost's shards if they are open. Otherwise it has no sessions and no retained messages.
     pub(super) fn shards_if_open(&self, vhost: &str) -> Option<MqttShards> {
-        let shards = self
-            .broker
-            .topology()
-            .read(|topology| topology.mqtt().shards(vhost));
-        shards.filter(|shards| shards.is_open)
+        self.declared_shards(vhost).filter(|shards| shards.is_open)
     }
 
     /// Waits until a vhost has open shards. It fails if the vhost has been deleted.
@@ -47,11 +48,7 @@ impl MqttServer {
 
     async fn declare_shards(&self, vhost: &str) -> Result<MqttShards, BrokerError> {
         loop {
-            if let Some(shards) = self
-                .broker
-                .topology()
-                .read(|topology| topology.mqtt().shards(vhost))
-            {
+            if let Some(shards) = self.declared_shards(vhost) {
                 return Ok(shards);
             }
             let sets = self.broker.cluster.placer().place_in_main_zone(SHARDS_MAX);

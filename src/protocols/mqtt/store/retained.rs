@@ -61,10 +61,7 @@ impl MqttServer {
                 .map(drop),
         );
         let is_full = |message: &MqttMessage| {
-            let shards = self
-                .broker
-                .topology()
-                .read(|topology| topology.mqtt().shards(vhost));
+            let shards = self.declared_shards(vhost);
             let set =
                 shards.and_then(|shards| self.broker.active_set_of(shards.of(&message.topic)));
             set.is_some_and(|set| self.broker.alarms.full_sets().contains(&set))

@@ -27,13 +27,7 @@ impl MqttSession {
             .as_ref()
             .and_then(|flows| flows.outbound.get(&id).copied());
         match (kind, flow) {
-            (AckKind::PubAck, None) => {
-                let lease = self
-                    .outbound
-                    .take_in_flight(id)
-                    .and_then(|origin| origin.lease);
-                self.settle(lease, outcome);
-            }
+            (AckKind::PubAck, None) => self.finish_delivery(id, outcome),
             (AckKind::PubRec, Some(OutboundFlow::Sent(identity)))
                 if outcome == SettleOutcome::Ack =>
             {
@@ -43,11 +37,7 @@ impl MqttSession {
             | (AckKind::PubComp, Some(OutboundFlow::Released)) => {
                 // This is stored with the next change. Until then, a reconnect only repeats a PUBREL.
                 self.flows().outbound.remove(&id);
-                let lease = self
-                    .outbound
-                    .take_in_flight(id)
-                    .and_then(|origin| origin.lease);
-                self.settle(lease, outcome);
+                self.finish_delivery(id, outcome);
             }
             (AckKind::PubRec, _) if outcome == SettleOutcome::Ack => {
                 let code = if flow.is_some() {
@@ -62,6 +52,11 @@ impl MqttSession {
             }
             _ => {}
         }
+    }
+
+    fn finish_delivery(&mut self, id: u16, outcome: SettleOutcome) {
+        let origin = self.outbound.take_in_flight(id);
+        self.settle(origin.and_then(|origin| origin.lease), outcome);
     }
 
     /// Handles the PUBREC for a message. It keeps its place in the window until PUBCOMP.
