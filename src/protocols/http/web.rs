@@ -22,6 +22,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio_util::either::Either;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tower_service::Service;
 
@@ -58,10 +59,7 @@ pub struct WebStream {
     _slot: ConnectionSlot,
 }
 
-enum Transport {
-    Plain(TcpStream),
-    Tls(Box<ServerStream<TcpStream>>),
-}
+type Transport = Either<TcpStream, Box<ServerStream<TcpStream>>>;
 
 impl WebStream {
     fn new(transport: Transport, slot: ConnectionSlot, limits: TimeLimits) -> Self {
@@ -174,7 +172,7 @@ async fn tls_handshake(
     limit: Duration,
 ) -> Option<Transport> {
     match tokio::time::timeout(limit, tls::accept(server.current(), stream)).await {
-        Ok(Ok(stream)) => Some(Transport::Tls(Box::new(stream))),
+        Ok(Ok(stream)) => Some(Either::Right(Box::new(stream))),
         Ok(Err(error)) if CertificateRefused::find(&error).is_some() => {
             tracing::warn!(peer = %peer.0, %error, "TLS handshake of an HTTP client failed");
             None
@@ -212,7 +210,7 @@ impl WebListener {
             };
             let limits = self.limits;
             let Some((tls, limit)) = &self.tls else {
-                return (WebStream::new(Transport::Plain(stream), slot, limits), peer);
+                return (WebStream::new(Either::Left(stream), slot, limits), peer);
             };
             let handshake = tls_handshake(Arc::clone(tls), stream, peer, *limit);
             self.handshakes.push(Box::pin(async move {
@@ -230,10 +228,7 @@ impl AsyncRead for WebStream {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let filled = into.filled().len();
-        let result = match &mut this.transport {
-            Transport::Plain(stream) => Pin::new(stream).poll_read(context, into),
-            Transport::Tls(stream) => Pin::new(stream.as_mut()).poll_read(context, into),
-        };
+        let result = Pin::new(&mut this.transport).poll_read(context, into);
         if into.filled().len() > filled {
             this.activity.note_read();
         }
@@ -248,10 +243,7 @@ impl AsyncWrite for WebStream {
         from: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let result = match &mut this.transport {
-            Transport::Plain(stream) => Pin::new(stream).poll_write(context, from),
-            Transport::Tls(stream) => Pin::new(stream.as_mut()).poll_write(context, from),
-        };
+        let result = Pin::new(&mut this.transport).poll_write(context, from);
         this.activity.note_write(result.is_pending());
         result
     }
@@ -262,10 +254,7 @@ impl AsyncWrite for WebStream {
         from: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let result = match &mut this.transport {
-            Transport::Plain(stream) => Pin::new(stream).poll_write_vectored(context, from),
-            Transport::Tls(stream) => Pin::new(stream.as_mut()).poll_write_vectored(context, from),
-        };
+        let result = Pin::new(&mut this.transport).poll_write_vectored(context, from);
         this.activity.note_write(result.is_pending());
         result
     }
@@ -276,18 +265,12 @@ impl AsyncWrite for WebStream {
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let result = match &mut this.transport {
-            Transport::Plain(stream) => Pin::new(stream).poll_flush(context),
-            Transport::Tls(stream) => Pin::new(stream.as_mut()).poll_flush(context),
-        };
+        let result = Pin::new(&mut this.transport).poll_flush(context);
         this.activity.note_flush(result.is_pending());
         result
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().transport {
-            Transport::Plain(stream) => Pin::new(stream).poll_shutdown(context),
-            Transport::Tls(stream) => Pin::new(stream.as_mut()).poll_shutdown(context),
-        }
+        Pin::new(&mut self.get_mut().transport).poll_shutdown(context)
     }
 }
