@@ -24,12 +24,14 @@ impl Uid {
     /// Generates an ID: 12 random bytes as 16 base64 characters.
     #[must_use]
     pub fn new() -> Self {
+        Self::encode(&rand::random::<[u8; 12]>())
+    }
+
+    fn encode(bytes: &[u8]) -> Self {
         let mut text = [0; Self::BYTES_MAX];
-        let written = URL_SAFE_NO_PAD.encode_slice(rand::random::<[u8; 12]>(), &mut text);
-        Self {
-            length: written.map_or(0, |length| length as u8),
-            text,
-        }
+        let written = URL_SAFE_NO_PAD.encode_slice(bytes, &mut text);
+        let length = written.map_or(0, |length| length as u8);
+        Self { length, text }
     }
 
     /// Returns the successor of a generated ID. It is as unlikely to collide as a random ID, and cheaper to compute.
@@ -72,12 +74,7 @@ impl Uid {
             return self;
         };
         let target = ordinal.wrapping_add(offset.into()).to_be_bytes();
-        let mut text = [0; Self::BYTES_MAX];
-        let written = URL_SAFE_NO_PAD.encode_slice(&target[4..], &mut text);
-        Self {
-            length: written.map_or(0, |length| length as u8),
-            text,
-        }
+        Self::encode(&target[4..])
     }
 
     /// Returns the ID as a number, or `None` if [`Self::new`] cannot have generated it.
