@@ -2,7 +2,7 @@
 //!
 //! A slow or dead endpoint must not affect other subscriptions, and must itself cost little. One loop runs a bounded number of deliveries
 //! at a time. The delay before a retry is the message's lease, so a backlog needs no task, timer or memory, and survives a change of node.
-//! While deliveries keep failing, the loop slows down ([`backoff`]). A [`PushTarget`] supplies and delivers the messages.
+//! While deliveries keep failing, the loop slows down ([`backoff`]). A [`SubscriptionWorker`] supplies and delivers the messages.
 //!
 //! A message leaves the queue only when it was delivered, filtered out or given up.
 
@@ -14,7 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio_util::sync::CancellationToken;
 
 use super::message::PushMessage;
-use super::retry::RetrySchedule;
+use super::subscription_worker::SubscriptionWorker;
 use leveret_base::Millis;
 use leveret_queue::set::Outcome;
 
@@ -50,18 +50,6 @@ pub enum DeliveryResult {
     PermanentFailure(String),
 }
 
-/// A subscription's queue and endpoint, as the drain loop uses them.
-pub trait PushTarget: Sync {
-    /// Waits for up to `count` messages. Returns none if the wait times out.
-    fn receive(&self, count: u32) -> impl Future<Output = Vec<PushItem>> + Send;
-    /// Attempts to deliver these messages together, and returns a result for each.
-    fn deliver(&self, items: &[PushItem]) -> impl Future<Output = Vec<DeliveryResult>> + Send;
-    /// Disposes of a message that is given up. Returns false if it must stay in the queue for now.
-    fn give_up(&self, item: &PushItem, reason: &str) -> impl Future<Output = bool> + Send;
-    /// Settles or extends leases.
-    fn settle(&self, receipts: Vec<(String, Outcome)>) -> impl Future<Output = ()> + Send;
-}
-
 /// The concurrency and rate limits of a drain loop.
 #[derive(Clone, Copy, Debug)]
 pub struct DrainLimits {
@@ -83,8 +71,7 @@ fn backoff(failures: u32) -> Duration {
 
 /// Returns the outcome for an item's lease, and whether the attempt succeeded.
 async fn decide_outcome(
-    target: &impl PushTarget,
-    schedule: &RetrySchedule,
+    worker: &SubscriptionWorker,
     item: &PushItem,
     result: &DeliveryResult,
 ) -> (Outcome, bool) {
@@ -94,6 +81,7 @@ async fn decide_outcome(
             visibility: Millis(ms),
         },
     };
+    let schedule = &worker.plan.schedule;
     let (reason, next) = match result {
         DeliveryResult::Delivered | DeliveryResult::Filtered => return (Outcome::Ack, true),
         DeliveryResult::Failed(reason) => (reason, schedule.delay_after(item.receive_count)),
@@ -101,18 +89,14 @@ async fn decide_outcome(
     };
     let outcome = match next {
         Some(wait) => extended(wait),
-        None if target.give_up(item, reason).await => Outcome::Ack,
+        None if worker.give_up(item, reason).await => Outcome::Ack,
         None => extended(PAUSE_MAX),
     };
     (outcome, false)
 }
 
 /// Delivers and settles one batch. Returns its size, and false if every attempted delivery failed.
-async fn deliver_batch(
-    target: &impl PushTarget,
-    schedule: &RetrySchedule,
-    items: Vec<PushItem>,
-) -> (usize, bool) {
+async fn deliver_batch(worker: &SubscriptionWorker, items: Vec<PushItem>) -> (usize, bool) {
     let (overdue_items, current_items): (Vec<PushItem>, Vec<PushItem>) = items
         .into_iter()
         .partition(|item| item.overdue && item.is_wanted);
@@ -120,31 +104,27 @@ async fn deliver_batch(
     for item in &overdue_items {
         let expired =
             DeliveryResult::PermanentFailure("the message is too old to retry".to_owned());
-        let (outcome, _) = decide_outcome(target, schedule, item, &expired).await;
+        let (outcome, _) = decide_outcome(worker, item, &expired).await;
         settlements.push((item.receipt.clone(), outcome));
     }
     let mut any_succeeded = current_items.is_empty();
     let result = match current_items.is_empty() {
         true => Vec::new(),
-        false => target.deliver(&current_items).await,
+        false => worker.deliver(&current_items).await,
     };
     for (item, result) in current_items.iter().zip(&result) {
-        let (outcome, succeeded) = decide_outcome(target, schedule, item, result).await;
+        let (outcome, succeeded) = decide_outcome(worker, item, result).await;
         any_succeeded |= succeeded;
         settlements.push((item.receipt.clone(), outcome));
     }
     let count = settlements.len();
-    target.settle(settlements).await;
+    worker.settle(settlements).await;
     (count, any_succeeded)
 }
 
 /// Runs until `stop` is cancelled, and then finishes the deliveries in flight.
-pub async fn drain(
-    target: &impl PushTarget,
-    schedule: &RetrySchedule,
-    limits: DrainLimits,
-    stop: &CancellationToken,
-) {
+pub async fn drain(worker: &SubscriptionWorker, stop: &CancellationToken) {
+    let limits = worker.plan.limits;
     let mut in_flight = FuturesUnordered::new();
     let (mut busy, mut failures, mut last_received) = (0, 0_u32, 0_usize);
     let mut next = None;
@@ -172,7 +152,7 @@ pub async fn drain(
                 if !wait.is_zero() {
                     tokio::time::sleep(wait).await;
                 }
-                target
+                worker
                     .receive(u32::try_from(count).unwrap_or(u32::MAX))
                     .await
             }));
@@ -185,7 +165,7 @@ pub async fn drain(
                 let mut items = items.into_iter().peekable();
                 while items.peek().is_some() {
                     let run: Vec<PushItem> = items.by_ref().take(limits.batch_size).collect();
-                    in_flight.push(deliver_batch(target, schedule, run));
+                    in_flight.push(deliver_batch(worker, run));
                 }
             }
             Some((count, any_succeeded)) = in_flight.next() => {

@@ -253,13 +253,8 @@ impl PushService {
         let (stop, supervisor) = (CancellationToken::new(), self.node.supervisor.clone());
         let task_stop = stop.clone();
         self.node.supervisor.spawn("subscription", async move {
-            let DeliveryPlan {
-                schedule,
-                limits: pace,
-                ..
-            } = &*worker.plan;
             tokio::select! {
-                () = drain(&worker, schedule, *pace, &task_stop) => {}
+                () = drain(&worker, &task_stop) => {}
                 () = supervisor.stopping() => {}
             }
         });

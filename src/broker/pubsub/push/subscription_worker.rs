@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::delivery::{DeliveryAttempt, publish_result};
-use super::drain::{DeliveryResult, PushItem, PushTarget};
+use super::drain::{DeliveryResult, PushItem};
 use super::message::PushMessage;
 use super::plan::DeliveryPlan;
 use super::stats::DeliveryStats;
@@ -162,10 +162,9 @@ impl SubscriptionWorker {
             tracing::debug!(vhost, subscription, why, "a message was not delivered");
         }
     }
-}
 
-impl PushTarget for SubscriptionWorker {
-    async fn receive(&self, count: u32) -> Vec<PushItem> {
+    /// Waits for up to `count` messages. Returns none if the wait times out.
+    pub async fn receive(&self, count: u32) -> Vec<PushItem> {
         let request = ReceiveRequest {
             count,
             visibility: Some(LEASE),
@@ -198,7 +197,8 @@ impl PushTarget for SubscriptionWorker {
         self.filter(received.into_iter().map(item).collect()).await
     }
 
-    async fn deliver(&self, items: &[PushItem]) -> Vec<DeliveryResult> {
+    /// Attempts to deliver these messages together, and returns a result for each.
+    pub async fn deliver(&self, items: &[PushItem]) -> Vec<DeliveryResult> {
         let changed_plan = self.changed_plan();
         let attempt = self.attempt(changed_plan.as_ref());
         let wanted = items.iter().filter(|item| item.is_wanted);
@@ -220,7 +220,8 @@ impl PushTarget for SubscriptionWorker {
         results
     }
 
-    async fn give_up(&self, item: &PushItem, why: &str) -> bool {
+    /// Disposes of a message that is given up. Returns false if it must stay in the queue for now.
+    pub async fn give_up(&self, item: &PushItem, why: &str) -> bool {
         // The subscription may have a dead-letter queue that this node does not know yet.
         if self.shared.node.sync_topology().await.is_err() {
             return false;
@@ -281,7 +282,8 @@ impl PushTarget for SubscriptionWorker {
         true
     }
 
-    async fn settle(&self, receipts: Vec<(String, Outcome)>) {
+    /// Settles or extends leases.
+    pub async fn settle(&self, receipts: Vec<(String, Outcome)>) {
         let receipts: Vec<_> = receipts
             .iter()
             .map(|(receipt, outcome)| (receipt.as_str(), *outcome))
