@@ -13,8 +13,9 @@ use super::message::PushMessage;
 use super::order::forward_in_order;
 use super::plan::DeliveryPlan;
 use super::sms::TEXT_CHARS_MAX;
+use crate::persistent_properties;
 use crate::topics::{DeliveryFormat, Subscription, SubscriptionProtocol};
-use leveret_amqp::{PERSISTENT, Properties, RawProperties};
+use leveret_amqp::RawProperties;
 use leveret_base::ErrorCode;
 use leveret_core::{
     DirectClient, LONG_CONFIRM_TIMEOUT, MessageOrigin, Publication, PublishFailure, fifo,
@@ -64,13 +65,9 @@ impl DeliveryAttempt<'_> {
         let body = body.map_err(|error| error.to_string())?;
         let properties = match self.subscription().format {
             DeliveryFormat::Plain => forwarded_properties(&message.properties),
-            DeliveryFormat::Cmq | DeliveryFormat::Sns => Properties {
-                headers: Some(message.envelope_headers()),
-                delivery_mode: Some(PERSISTENT),
-                message_id: Some(message.id.clone().into()),
-                ..Properties::default()
+            DeliveryFormat::Cmq | DeliveryFormat::Sns => {
+                persistent_properties(message.envelope_headers(), message.id.clone())
             }
-            .encode(),
         };
         let properties = match self.subscription().is_fifo() {
             true => self.with_queue_deduplication_scope(&properties, queue),

@@ -24,7 +24,8 @@ use rsa::signature::{RandomizedSigner, SignatureEncoding};
 use sha1::Sha1;
 use sha2::{Digest, Sha256};
 
-use leveret_amqp::{AMQPValue, FieldTable, LongString};
+use leveret_amqp::AMQPValue;
+use leveret_amqp::value::{long_string, table};
 use leveret_base::HashMap;
 use leveret_core::{Broker, DirectClient};
 use leveret_topology::{SettingsCommand, TopologyCommand};
@@ -195,13 +196,10 @@ impl Signer {
         let (key, certificate) = generated.map_err(SigningError::crypto)??;
         let sealed = self.node.seal_secret(PARAMETER, &STANDARD.encode(key));
         let sealed = sealed.ok_or(SigningError::Seal)?;
-        let mut value = FieldTable::default();
-        for (name, text) in [
-            ("key", STANDARD.encode(sealed)),
-            ("certificate", certificate),
-        ] {
-            value.insert(name.into(), AMQPValue::LongString(LongString::from(text)));
-        }
+        let value = table([
+            ("key", long_string(&STANDARD.encode(sealed))),
+            ("certificate", long_string(&certificate)),
+        ]);
         let put = SettingsCommand::PutGlobal {
             name: PARAMETER.to_owned(),
             value: AMQPValue::FieldTable(value),

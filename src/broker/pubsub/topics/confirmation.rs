@@ -18,12 +18,7 @@ impl TopicService {
     pub fn any_subscription(&self, topic: &str, name: &str) -> Result<Subscription, TopicError> {
         self.topic(topic)?;
         let key = format!("{topic}/{name}");
-        let found = self.read(|topology| {
-            let value = topology
-                .parameter_table()
-                .parameter(SUBSCRIPTIONS, &self.vhost, &key)?;
-            Subscription::read(&key, value).ok()
-        });
+        let found = self.read(|topology| Subscription::find(topology, &self.vhost, &key));
         found.ok_or(TopicError::NoSubscription)
     }
 
@@ -31,15 +26,7 @@ impl TopicService {
     #[must_use]
     pub fn all_subscriptions(&self, topic: &str) -> Vec<Subscription> {
         let prefix = format!("{topic}/");
-        self.read(|topology| {
-            let all = topology.parameter_table().parameters_with_prefix(
-                SUBSCRIPTIONS,
-                &self.vhost,
-                &prefix,
-            );
-            all.filter_map(|(key, value)| Subscription::read(key, value).ok())
-                .collect()
-        })
+        self.read(|topology| Subscription::with_prefix(topology, &self.vhost, &prefix).collect())
     }
 
     /// Confirms a pending or unsubscribed subscription. `change` applies any settings sent with the confirmation.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::table::{TableReader, TableWriter};
 use leveret_amqp::AMQPValue;
 use leveret_base::Timestamp;
-use leveret_topology::{QueueRecord, subscription_queue_name};
+use leveret_topology::{QueueRecord, Topology, subscription_queue_name};
 
 /// The parameter component for topics. Each parameter is named after its topic.
 pub const TOPICS: &str = "topic";
@@ -191,6 +191,23 @@ pub fn is_subscription_queue(queue: &str) -> bool {
 }
 
 impl Subscription {
+    /// Returns the stored subscription with this parameter name, unless it is malformed.
+    pub(super) fn find(topology: &Topology, vhost: &str, key: &str) -> Option<Self> {
+        let parameters = topology.parameter_table();
+        Self::read(key, parameters.parameter(SUBSCRIPTIONS, vhost, key)?).ok()
+    }
+
+    /// Returns the well-formed subscriptions whose parameter name starts with `prefix`, ordered by that name.
+    pub(super) fn with_prefix<'a>(
+        topology: &'a Topology,
+        vhost: &'a str,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = Self> {
+        let parameters = topology.parameter_table();
+        let all = parameters.parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
+        all.filter_map(|(key, value)| Self::read(key, value).ok())
+    }
+
     /// Returns the name of its parameter.
     #[must_use]
     pub fn key(&self) -> String {
@@ -315,6 +332,12 @@ impl Subscription {
 }
 
 impl Topic {
+    /// Returns the stored topic with this name, unless it is malformed.
+    pub(super) fn find(topology: &Topology, vhost: &str, name: &str) -> Option<Self> {
+        let parameters = topology.parameter_table();
+        Self::read(name, parameters.parameter(TOPICS, vhost, name)?).ok()
+    }
+
     /// Returns whether it keeps the order within message groups and drops duplicates.
     #[must_use]
     pub fn is_fifo(&self) -> bool {
@@ -366,7 +389,7 @@ fn non_empty(text: String) -> Option<String> {
 #[cfg(test)]
 mod test {
     use super::*;
-    use crate::topics::table::long_string;
+    use leveret_amqp::value::long_string;
 
     fn string_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         let owned = |(name, text): &(&str, &str)| ((*name).to_owned(), (*text).to_owned());

@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 use super::record::{SUBSCRIPTIONS, TOPICS, Topic, TopicRouting};
 use super::{TopicError, Topics, wiring};
-use leveret_amqp::{AMQPValue, FieldTable, PERSISTENT, Properties};
+use crate::persistent_properties;
+use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::{BrokerError, Clock, WallClock};
 use leveret_core::{
     Broker, DirectClient, LONG_CONFIRM_TIMEOUT, MessageOrigin, Principal, Publication,
@@ -81,11 +82,7 @@ impl TopicService {
             name,
             value,
         };
-        let done = self
-            .direct()
-            .change_topology(TopologyCommand::Settings(put_parameter))
-            .await;
-        done.map(drop)
+        self.change_settings(put_parameter).await
     }
 
     pub(super) async fn delete_parameter(
@@ -98,11 +95,12 @@ impl TopicService {
             vhost: self.vhost.clone(),
             name,
         };
-        let done = self
-            .direct()
-            .change_topology(TopologyCommand::Settings(delete))
-            .await;
-        done.map(drop)
+        self.change_settings(delete).await
+    }
+
+    async fn change_settings(&self, command: SettingsCommand) -> Result<(), BrokerError> {
+        let command = TopologyCommand::Settings(command);
+        self.direct().change_topology(command).await.map(drop)
     }
 
     /// Creates a topic. The caller sets its name, routing, region, size limit, attributes and tags, and the rest is filled in.
@@ -136,10 +134,7 @@ impl TopicService {
             topology
                 .access(&self.user)
                 .check_any_permission(&self.vhost, exchange)?;
-            let value = topology
-                .parameter_table()
-                .parameter(TOPICS, &self.vhost, name);
-            Ok::<_, BrokerError>(value.and_then(|value| Topic::read(name, value).ok()))
+            Ok::<_, BrokerError>(Topic::find(topology, &self.vhost, name))
         })?;
         found.ok_or(TopicError::NoTopic)
     }
@@ -232,12 +227,6 @@ impl TopicService {
             .await?;
         let exchange = Bytes::from(topic.name);
         let publications = messages.into_iter().map(|message| {
-            let properties = Properties {
-                headers: Some(message.headers),
-                delivery_mode: Some(PERSISTENT),
-                message_id: Some(message.id.into()),
-                ..Properties::default()
-            };
             let key = match topic.routing {
                 TopicRouting::Keys => message.routing_key,
                 TopicRouting::Tags => String::new(),
@@ -245,7 +234,7 @@ impl TopicService {
             Publication {
                 exchange: exchange.clone(),
                 routing_key: key.into(),
-                properties: properties.encode(),
+                properties: persistent_properties(message.headers, message.id),
                 body: message.body,
             }
         });

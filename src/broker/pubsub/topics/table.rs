@@ -3,12 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::record::RecordError;
-use leveret_amqp::value::as_int;
-use leveret_amqp::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
-
-pub(super) fn long_string(text: &str) -> AMQPValue {
-    AMQPValue::LongString(LongString::from(text))
-}
+use leveret_amqp::value::{as_int, long_string};
+use leveret_amqp::{AMQPValue, FieldTable, ShortString};
 
 /// Builds a field table, leaving out empty values.
 #[derive(Default)]
@@ -40,23 +36,16 @@ impl TableWriter {
         }
     }
 
-    pub(super) fn list(&mut self, name: &str, values: &[String]) {
-        if !values.is_empty() {
-            let mut items = FieldArray::default();
-            values.iter().for_each(|text| items.push(long_string(text)));
-            self.put(name, AMQPValue::FieldArray(items));
+    pub(super) fn list<'a>(&mut self, name: &str, values: impl IntoIterator<Item = &'a String>) {
+        let items: Vec<AMQPValue> = values.into_iter().map(|text| long_string(text)).collect();
+        if !items.is_empty() {
+            self.put(name, AMQPValue::FieldArray(items.into()));
         }
     }
 
     pub(super) fn map(&mut self, name: &str, entries: &BTreeMap<String, String>) {
-        if !entries.is_empty() {
-            // Stored as a list of pairs, because names may be too long for table keys.
-            let mut items = FieldArray::default();
-            for text in entries.iter().flat_map(|(name, text)| [name, text]) {
-                items.push(long_string(text));
-            }
-            self.put(name, AMQPValue::FieldArray(items));
-        }
+        // Stored as a list of pairs, because names may be too long for table keys.
+        self.list(name, entries.iter().flat_map(|(name, text)| [name, text]));
     }
 }
 

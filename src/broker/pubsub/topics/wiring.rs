@@ -9,8 +9,7 @@ use super::record::{
     SUBSCRIPTIONS, Subscription, TOPICS, Topic, TopicRouting, is_subscription_queue,
 };
 use super::subscription_queue_name;
-use super::table::long_string;
-use leveret_amqp::value::as_text;
+use leveret_amqp::value::{as_text, long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::{BrokerError, Clock, ErrorCode, Millis, SessionId, WallClock};
 use leveret_core::{Broker, DirectClient};
@@ -66,12 +65,7 @@ fn bindings(topic: &Topic, subscription: &Subscription) -> Vec<QueueBinding> {
 }
 
 fn binding_arguments(subscription: &Subscription) -> FieldTable {
-    let mut arguments = FieldTable::default();
-    arguments.insert(
-        SUBSCRIPTION_ARGUMENT.into(),
-        long_string(&subscription.name),
-    );
-    arguments
+    table([(SUBSCRIPTION_ARGUMENT, long_string(&subscription.name))])
 }
 
 async fn bind(
@@ -169,16 +163,10 @@ pub(super) async fn restore_bindings(
 ) -> Result<(), BrokerError> {
     let session = node.new_session_id();
     let unbound: Vec<(Topic, Subscription)> = node.topology().read(|topology| {
-        let all = topology
-            .parameter_table()
-            .parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
-        let all = all.filter_map(|(key, value)| Subscription::read(key, value).ok());
+        let all = Subscription::with_prefix(topology, vhost, prefix);
         let plain = all.filter(|subscription| !subscription.has_queue && is_selected(subscription));
         let unbound = plain.filter_map(|subscription| {
-            let topic = topology
-                .parameter_table()
-                .parameter(TOPICS, vhost, &subscription.topic)?;
-            let topic = Topic::read(&subscription.topic, topic).ok()?;
+            let topic = Topic::find(topology, vhost, &subscription.topic)?;
             let is_bound = has_resources(topology, vhost, &topic, &subscription, session);
             (!is_bound).then_some((topic, subscription))
         });
@@ -193,16 +181,8 @@ pub(super) async fn restore_bindings(
             bound => bound?,
         }
         // Another request may have changed the record and removed its bindings before these were added.
-        let current = node.topology().read(|topology| {
-            let key = subscription.key();
-            Subscription::read(
-                &key,
-                topology
-                    .parameter_table()
-                    .parameter(SUBSCRIPTIONS, vhost, &key)?,
-            )
-            .ok()
-        });
+        let find = |topology: &Topology| Subscription::find(topology, vhost, &subscription.key());
+        let current = node.topology().read(find);
         match current {
             Some(current) => {
                 remove_stale_bindings(node, vhost, &topic, (&subscription, &current)).await?
@@ -258,14 +238,7 @@ fn problems(topology: &Topology, session: SessionId) -> Vec<(String, Inconsisten
             problems.push((vhost.clone(), Inconsistency::NoExchange(topic.clone())));
         }
         let prefix = format!("{name}/");
-        for (key, value) in
-            topology
-                .parameter_table()
-                .parameters_with_prefix(SUBSCRIPTIONS, vhost, &prefix)
-        {
-            let Ok(subscription) = Subscription::read(key, value) else {
-                continue;
-            };
+        for subscription in Subscription::with_prefix(topology, vhost, &prefix) {
             if subscription.pending
                 && subscription
                     .confirmation_requested_at()
