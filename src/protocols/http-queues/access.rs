@@ -73,7 +73,7 @@ impl QueueApi {
         if let (Some(holder), Ok(())) = (cached, cached_result) {
             return Ok(holder);
         }
-        let open = self.access_key(signed.key);
+        let open = self.node.access_key(signed.key);
         let key = signed.signing_key(open.as_ref().map_or("", |open| &open.secret));
         let verified = signed.check(request, public_url, &key, now);
         let DecryptedAccessKey { user, vhost, .. } = open.ok_or(SignatureError::UnknownKey)?;
@@ -91,11 +91,6 @@ impl QueueApi {
         Ok(holder)
     }
 
-    /// Looks up an access key by ID.
-    pub(super) fn access_key(&self, id: &str) -> Option<DecryptedAccessKey> {
-        self.node.access_key(id)
-    }
-
     /// Returns a virtual host's account ID.
     pub(super) fn account(&self, vhost: &str) -> String {
         let topology = self.node.topology();
@@ -111,15 +106,14 @@ impl QueueApi {
         format!("arn:aws:sqs:{region}:{}:{name}", self.account(vhost))
     }
 
-    /// Returns the virtual host that has this account ID, if any.
-    pub(super) fn vhost_of_account(&self, account: &str) -> Option<String> {
-        let account = parse_account(account)?;
-        let topology = self.node.topology();
-        topology.read(|topology| {
-            topology
-                .vhost_table()
-                .of_account(account)
-                .map(str::to_owned)
+    /// Returns the virtual host that has this account ID, or `default` if none has.
+    pub(super) fn vhost_of_account(&self, account: &str, default: &str) -> String {
+        let Some(account) = parse_account(account) else {
+            return default.to_owned();
+        };
+        self.node.topology().read(|topology| {
+            let vhost = topology.vhost_table().of_account(account);
+            vhost.unwrap_or(default).to_owned()
         })
     }
 

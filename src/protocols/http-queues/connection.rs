@@ -191,6 +191,7 @@ impl<S: AsyncRead + Unpin> PrefixedStream<S> {
 }
 
 /// The state of one client's connection.
+#[derive(Clone)]
 struct ClientConnection {
     queues: Arc<QueueApi>,
     scheme: &'static str,
@@ -204,18 +205,10 @@ impl ClientConnection {
         &self,
         socket: PrefixedStream<WebStream>,
     ) -> Option<(PrefixedStream<WebStream>, Pause)> {
-        let (queues, handoff) = (Arc::clone(&self.queues), Arc::clone(&self.handoff));
-        let (scheme, peer, activity) = (self.scheme, self.peer, socket.stream.activity());
+        let (client, activity) = (self.clone(), socket.stream.activity());
         let service = service_fn(move |request| {
-            handoff.idle.store(false, Ordering::Relaxed);
-            handle(
-                Arc::clone(&queues),
-                Arc::clone(&handoff),
-                scheme,
-                peer,
-                request,
-                activity.begin_request(),
-            )
+            client.handoff.idle.store(false, Ordering::Relaxed);
+            handle(client.clone(), request, activity.begin_request())
         });
         let connection = http1::Builder::new().serve_connection(TokioIo::new(socket), service);
         let mut connection = Box::new(connection);
@@ -291,39 +284,36 @@ pub async fn serve(
 }
 
 async fn handle(
-    queues: Arc<QueueApi>,
-    handoff: Arc<Handoff>,
-    scheme: &'static str,
-    peer: SocketAddr,
+    client: ClientConnection,
     request: Request<Incoming>,
     active: ActiveRequest,
 ) -> Result<Response<Body>, !> {
-    if let Some(response) = handoff.response.lock().take() {
-        handoff.idle.store(true, Ordering::Relaxed);
+    if let Some(response) = client.handoff.response.lock().take() {
+        client.handoff.idle.store(true, Ordering::Relaxed);
         return Ok(response);
     }
     let (parts, body) = request.into_parts();
-    let limit = queues.services.time_limits().read;
+    let limit = client.queues.services.time_limits().read;
     let body = match read_body(Body::new(body), BODY_BYTES_MAX, limit).await {
         Ok(body) => body,
         Err(error) => {
-            let queue_request = QueueRequest::new(parts, Default::default(), scheme, peer);
+            let queue_request = QueueRequest::new(parts, Bytes::new(), client.scheme, client.peer);
             return Ok(error::body_error_response(&queue_request, error));
         }
     };
     let (version, connection) = (parts.version, parts.headers.get(CONNECTION).cloned());
-    let queue_request = QueueRequest::new(parts, body, scheme, peer);
+    let queue_request = QueueRequest::new(parts, body, client.scheme, client.peer);
     let may_wait = queue_request.may_wait();
-    let mut response = dispatch_request(Arc::clone(&queues), queue_request);
+    let mut response = dispatch_request(Arc::clone(&client.queues), queue_request);
     if !may_wait {
         return Ok(response.await);
     }
-    if let Ok(_permit) = queues.inline_polls.try_acquire()
+    if let Ok(_permit) = client.queues.inline_polls.try_acquire()
         && let Ok(response) = tokio::time::timeout(INLINE_POLL_TIMEOUT, &mut response).await
     {
         return Ok(response);
     }
-    *handoff.parked.lock() = Some(Parked {
+    *client.handoff.parked.lock() = Some(Parked {
         response,
         version,
         connection,

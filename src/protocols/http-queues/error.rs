@@ -14,12 +14,17 @@ fn build_response(status: StatusCode, content_type: &str, body: String) -> Respo
     response.body(Body::from(body)).unwrap_or_default()
 }
 
-fn error_response(
-    request: &QueueRequest,
-    status: StatusCode,
-    code: &str,
-    text: &str,
-) -> Response<Body> {
+/// Returns the response for a request whose body could not be read.
+pub fn body_error_response(request: &QueueRequest, error: BodyError) -> Response<Body> {
+    let (status, code) = match error {
+        BodyError::Incomplete => (StatusCode::REQUEST_TIMEOUT, "RequestTimeout"),
+        BodyError::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge"),
+    };
+    let text = match (error, request.protocol()) {
+        (BodyError::Incomplete, _) => BodyError::INCOMPLETE_TEXT,
+        (BodyError::TooLarge, WireProtocol::Cmq) => "(10420)request exceeds the limit",
+        (BodyError::TooLarge, _) => "The request is too long.",
+    };
     let id = uuid();
     match request.protocol() {
         WireProtocol::Cmq => {
@@ -45,20 +50,11 @@ fn error_response(
     }
 }
 
-/// Returns the response for a request whose body could not be read.
-pub fn body_error_response(request: &QueueRequest, error: BodyError) -> Response<Body> {
-    if error == BodyError::Incomplete {
-        let (status, text) = (StatusCode::REQUEST_TIMEOUT, BodyError::INCOMPLETE_TEXT);
-        return error_response(request, status, "RequestTimeout", text);
+/// Returns the word with which SQS and SNS say who caused an error.
+pub fn fault_side(is_client_error: bool) -> &'static str {
+    if is_client_error {
+        "Sender"
+    } else {
+        "Receiver"
     }
-    let text = match request.protocol() {
-        WireProtocol::Cmq => "(10420)request exceeds the limit",
-        _ => "The request is too long.",
-    };
-    error_response(
-        request,
-        StatusCode::PAYLOAD_TOO_LARGE,
-        "RequestEntityTooLarge",
-        text,
-    )
 }

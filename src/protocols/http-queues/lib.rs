@@ -126,12 +126,7 @@ impl QueueApi {
 
     /// Returns a queue's current statistics.
     async fn queue_stats(&self, queue: &QueueRecord) -> QueueStats {
-        let stats = self.all_queue_stats(std::slice::from_ref(queue)).await;
+        let stats = self.services.queue_stats(std::slice::from_ref(queue)).await;
         stats.into_iter().next().unwrap_or_default()
-    }
-
-    /// Returns the statistics of several queues, in the same order.
-    async fn all_queue_stats(&self, queues: &[QueueRecord]) -> Vec<QueueStats> {
-        self.services.queue_stats(queues).await
     }
 }

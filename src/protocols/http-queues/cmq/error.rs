@@ -60,8 +60,8 @@ pub const NO_MESSAGE: CmqErrorCode = (7000, 10200);
 pub struct CmqError {
     pub kind: CmqErrorCode,
     text: String,
-    /// An additional field of the response.
-    extra: Option<(&'static str, Value)>,
+    /// The response's fields other than the code and the message.
+    pub fields: Map<String, Value>,
 }
 
 impl CmqError {
@@ -69,22 +69,8 @@ impl CmqError {
         Self {
             kind,
             text: text.into(),
-            extra: None,
+            fields: Map::new(),
         }
-    }
-
-    /// Adds a field to the response.
-    pub fn with_field(mut self, name: &'static str, value: Value) -> Self {
-        self.extra = Some((name, value));
-        self
-    }
-
-    /// Returns the response's fields other than the code and the message.
-    pub fn extra_fields(&self) -> Map<String, Value> {
-        let extra = self.extra.iter().cloned();
-        extra
-            .map(|(name, value)| (name.to_owned(), value))
-            .collect()
     }
 
     pub fn missing(parameter: &str) -> Self {

@@ -6,8 +6,6 @@
 //! | The message was received again, or no longer exists | 4430, with no effect |
 //! | The handle is malformed or belongs to another queue | 4000 |
 
-use std::time::Duration;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -17,19 +15,19 @@ use super::error::{self, CmqError};
 use super::settings::{MAX_SIZE, SIZE_BYTES};
 use super::{ActionResult, CmqCall, empty_response, respond_with};
 use crate::error::uuid;
-use crate::messages::{DEFAULT_VISIBILITY_S, RECEIVED_BYTES_MAX, SENDER};
+use crate::messages::{SENDER, add_delay, receive_request};
 use crate::settings::number_setting;
+use leveret_amqp::FieldTable;
 use leveret_amqp::headers::{GROUP, MESSAGE_KEY};
-use leveret_amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties};
+use leveret_amqp::value::{long_string, table};
 use leveret_base::limits::DELAY_MS_MAX;
-use leveret_base::{BrokerError, ErrorCode, Millis};
+use leveret_base::{BrokerError, ErrorCode};
 use leveret_core::deadline::allow_wait;
 use leveret_core::{
-    LONG_CONFIRM_TIMEOUT, MessageOrigin, Publication, ReceiptResult, ReceiveRequest,
-    ReceivedMessage,
+    LONG_CONFIRM_TIMEOUT, MessageOrigin, Publication, ReceiptResult, ReceivedMessage,
 };
+use leveret_pubsub::persistent_properties;
 use leveret_queue::set::Outcome;
-use leveret_topology::QueueRecord;
 
 /// The maximum number of messages in a batch.
 pub const BATCH_MAX: usize = 16;
@@ -52,8 +50,16 @@ fn delete_result(settled: Result<ReceiptResult, BrokerError>) -> Result<(), CmqE
 }
 
 impl CmqCall {
-    /// Returns the bodies of a batch, after checking their total size.
+    fn is_batch(&self) -> bool {
+        self.action.starts_with("Batch")
+    }
+
+    /// Returns the body of a single-message request, or the bodies of a batch after checking their total size.
     pub fn bodies(&self) -> Result<Vec<&str>, CmqError> {
+        if !self.is_batch() {
+            let body = self.parameters.text("msgBody");
+            return Ok(vec![body.ok_or_else(|| CmqError::missing("msgBody"))?]);
+        }
         let bodies = self.parameters.batch("msgBody", BATCH_MAX)?;
         let size: usize = bodies.iter().map(|body| body.len()).sum();
         if size as u64 > SIZE_BYTES {
@@ -63,10 +69,13 @@ impl CmqCall {
         Ok(bodies)
     }
 
-    /// Returns the body of a single-message request.
-    pub fn body(&self) -> Result<&str, CmqError> {
-        let body = self.parameters.text("msgBody");
-        body.ok_or_else(|| CmqError::missing("msgBody"))
+    /// Returns the response that lists the IDs of the request's [bodies](Self::bodies).
+    pub fn respond_with_ids(&self, ids: &[String]) -> ActionResult {
+        if !self.is_batch() {
+            return respond_with(json!({"msgId": ids.first()}));
+        }
+        let ids = ids.iter().map(|id| json!({"msgId": id}));
+        respond_with(json!({"msgList": ids.collect::<Value>()}))
     }
 
     /// Checks a body against CMQ's size limits, which have their own error codes.
@@ -84,27 +93,18 @@ impl CmqCall {
 
     /// Returns the headers that are added to every message of the request. CMQ has no groups or keys, so their parameters are Leveret's.
     pub fn headers(&self) -> FieldTable {
-        let mut headers = FieldTable::default();
-        let sender = LongString::from(self.user.name());
-        headers.insert(SENDER.into(), AMQPValue::LongString(sender));
+        let mut headers = table([(SENDER, long_string(self.user.name()))]);
         for (parameter, header) in [("msgGroupId", GROUP), ("msgKey", MESSAGE_KEY)] {
-            if let Some(value) = self
-                .parameters
-                .text(parameter)
-                .filter(|value| !value.is_empty())
-            {
-                headers.insert(header.into(), AMQPValue::LongString(value.into()));
+            if let Some(value) = self.parameters.non_empty(parameter) {
+                headers.insert(header.into(), long_string(value));
             }
         }
         headers
     }
 
-    /// Publishes bodies to a queue, and returns their message IDs once all are confirmed.
-    async fn publish_bodies(
-        &self,
-        queue: &QueueRecord,
-        bodies: &[&str],
-    ) -> Result<Vec<String>, CmqError> {
+    /// Publishes one message or a batch to a queue, and responds once all are confirmed.
+    pub async fn send(&self) -> ActionResult {
+        let (queue, bodies) = (self.queue()?, self.bodies()?);
         let delay = self
             .parameters
             .number("delaySeconds", 0..=DELAY_MS_MAX / 1000);
@@ -112,32 +112,17 @@ impl CmqCall {
             error::RANGE => CmqError::new(error::DELAY, "delay seconds is out of range"),
             _ => error,
         })?;
-        let delay = delay.map(|seconds| seconds * 1000);
-        let queue_delay = number_setting(queue, "delay");
-        let size_max = number_setting(queue, MAX_SIZE).unwrap_or(SIZE_BYTES);
+        let size_max = number_setting(&queue, MAX_SIZE).unwrap_or(SIZE_BYTES);
         let mut headers = self.headers();
-        // A delay of 0 is sent only to override the queue's.
-        if let Some(delay) = delay
-            .or(queue_delay)
-            .filter(|delay| *delay > 0 || queue_delay > Some(0))
-        {
-            let delay = i64::try_from(delay).unwrap_or(i64::MAX);
-            headers.insert("x-delay".into(), AMQPValue::LongLongInt(delay));
-        }
+        add_delay(&mut headers, delay, number_setting(&queue, "delay"));
         let (mut publications, mut ids) = (Vec::new(), Vec::new());
         for body in bodies {
             self.check_body(body, size_max)?;
             let id = uuid();
-            let properties = Properties {
-                headers: Some(headers.clone()),
-                delivery_mode: Some(PERSISTENT),
-                message_id: Some(id.clone().into()),
-                ..Properties::default()
-            };
             publications.push(Publication {
                 exchange: Bytes::new(),
                 routing_key: queue.name.clone().into(),
-                properties: properties.encode(),
+                properties: persistent_properties(headers.clone(), id.clone()),
                 body: Bytes::copy_from_slice(body.as_bytes()),
             });
             ids.push(id);
@@ -150,26 +135,12 @@ impl CmqCall {
             // An unrouted message means that the queue has just been deleted.
             item?.then_some(()).ok_or_else(CmqError::no_queue)?;
         }
-        Ok(ids)
-    }
-
-    pub async fn send(&self) -> ActionResult {
-        let (queue, body) = (self.queue()?, self.body()?);
-        let ids = self.publish_bodies(&queue, &[body]).await?;
-        respond_with(json!({"msgId": ids.concat()}))
-    }
-
-    pub async fn send_batch(&self) -> ActionResult {
-        let (queue, bodies) = (self.queue()?, self.bodies()?);
-        let ids = self.publish_bodies(&queue, &bodies).await?;
-        let ids = ids.iter().map(|id| json!({"msgId": id}));
-        respond_with(json!({"msgList": ids.collect::<Value>()}))
+        self.respond_with_ids(&ids)
     }
 
     pub async fn receive(&self) -> ActionResult {
         let queue = self.queue()?;
-        let batch = self.action.starts_with("Batch");
-        let count = match batch {
+        let count = match self.is_batch() {
             true => {
                 let count = self.parameters.number("numOfMsg", 1..=BATCH_MAX as u64)?;
                 count.ok_or_else(|| CmqError::missing("numOfMsg"))?
@@ -177,22 +148,14 @@ impl CmqCall {
             false => 1,
         };
         let wait = self.parameters.number("pollingWaitSeconds", 0..=30)?;
-        let wait = wait.map(|seconds| seconds * 1000);
-        let wait = wait.or_else(|| number_setting(&queue, "polling-wait"));
-        let visibility =
-            number_setting(&queue, "visibility-timeout").unwrap_or(DEFAULT_VISIBILITY_S * 1000);
-        let options = ReceiveRequest {
-            count: u32::try_from(count).unwrap_or(1),
-            visibility: Some(Millis(visibility)),
-            wait: Duration::from_millis(wait.unwrap_or_default()),
-            bytes_max: RECEIVED_BYTES_MAX,
-        };
+        let options = receive_request(&queue, count, None, wait);
+        let visibility = options.visibility.map_or(0, |visibility| visibility.0);
         allow_wait(options.wait);
         let received = self.direct().receive(&queue.name, &options).await?;
         let mut messages = received
             .iter()
             .map(|item| message_to_json(item, visibility));
-        if batch && !received.is_empty() {
+        if self.is_batch() && !received.is_empty() {
             return respond_with(json!({"msgInfoList": messages.collect::<Value>()}));
         }
         let no_message = || CmqError::new(error::NO_MESSAGE, "no message");
@@ -235,7 +198,9 @@ impl CmqCall {
             all if all == handles.len() => (error::ALL_FAILED, "batch delete message failed"),
             _ => (error::SOME_FAILED, "delete message partially failed"),
         };
-        Err(CmqError::new(kind, text).with_field("errorList", failed.into()))
+        let mut error = CmqError::new(kind, text);
+        error.fields.insert("errorList".to_owned(), failed.into());
+        Err(error)
     }
 }
 

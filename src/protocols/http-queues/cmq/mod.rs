@@ -95,9 +95,9 @@ pub async fn cmq_response(queues: Arc<QueueApi>, request: QueueRequest) -> Respo
 }
 
 fn to_response(result: ActionResult) -> Response<Body> {
-    let (mut fields, code, message) = match result {
-        Ok(fields) => (fields, 0, String::new()),
-        Err(error) => (error.extra_fields(), error.kind.0, error.message()),
+    let (code, message, mut fields) = match result {
+        Ok(fields) => (0, String::new(), fields),
+        Err(error) => (error.kind.0, error.message(), error.fields),
     };
     fields.insert("code".to_owned(), json!(code));
     fields.insert("message".to_owned(), json!(message));
@@ -150,8 +150,6 @@ impl CmqCall {
     async fn dispatch(&self) -> ActionResult {
         match self.action {
             "BatchDeleteMessage" => self.delete_messages().await,
-            "BatchPublishMessage" => self.publish_batch().await,
-            "BatchSendMessage" => self.send_batch().await,
             "ClearQueue" => self.clear().await,
             "ClearSubscriptionFilterTags" => self.clear_tags().await,
             "CreateQueue" => self.create().await,
@@ -165,9 +163,9 @@ impl CmqCall {
             "ListQueue" => self.list(),
             "ListSubscriptionByTopic" => self.list_subscriptions(),
             "ListTopic" => self.list_topics(),
-            "PublishMessage" => self.publish().await,
+            "PublishMessage" | "BatchPublishMessage" => self.publish().await,
             "RewindQueue" => self.rewind().await,
-            "SendMessage" => self.send().await,
+            "SendMessage" | "BatchSendMessage" => self.send().await,
             "SetQueueAttributes" => self.set_attributes().await,
             "SetSubscriptionAttributes" => self.set_subscription().await,
             "SetTopicAttributes" => self.set_topic_attributes().await,

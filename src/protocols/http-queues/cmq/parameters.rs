@@ -60,15 +60,19 @@ impl Parameters {
         self.0.get(name).map(String::as_str)
     }
 
+    /// Returns a parameter's value, unless it is empty.
+    pub fn non_empty(&self, name: &str) -> Option<&str> {
+        self.text(name).filter(|text| !text.is_empty())
+    }
+
     /// Returns a parameter that must be present and not empty.
     pub fn require(&self, name: &str) -> Result<&str, CmqError> {
-        let text = self.text(name).filter(|text| !text.is_empty());
-        text.ok_or_else(|| CmqError::missing(name))
+        self.non_empty(name).ok_or_else(|| CmqError::missing(name))
     }
 
     /// Returns a non-negative integer parameter.
     pub fn integer(&self, name: &str) -> Result<Option<u64>, CmqError> {
-        let Some(text) = self.text(name).filter(|text| !text.is_empty()) else {
+        let Some(text) = self.non_empty(name) else {
             return Ok(None);
         };
         let digits = text.strip_prefix('-').unwrap_or(text);
@@ -136,7 +140,7 @@ impl Parameters {
     }
 }
 
-fn range_error(name: &str, range: &RangeInclusive<u64>) -> CmqError {
+pub fn range_error(name: &str, range: &RangeInclusive<u64>) -> CmqError {
     let (min, max) = (range.start(), range.end());
     CmqError::out_of_range(name, &format!("it must be {min} to {max}"))
 }

@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 use serde_json::{Map, Value, json};
 
 use super::error::{self, CmqError};
+use super::parameters::range_error;
 use super::{ActionResult, CmqCall, empty_response};
 use crate::settings::{
     DEAD_LETTER_QUEUE, RECEIVE_LIMIT, number_setting, put_setting, text_setting, text_value,
@@ -126,10 +127,7 @@ fn policy_integer_in(
     match policy_integer(policy, key)? {
         None => Err(CmqError::missing(&path)),
         Some(number) if range.contains(&number) => Ok(number),
-        Some(_) => {
-            let reason = format!("it must be {} to {}", range.start(), range.end());
-            Err(CmqError::out_of_range(&path, &reason))
-        }
+        Some(_) => Err(range_error(&path, &range)),
     }
 }
 

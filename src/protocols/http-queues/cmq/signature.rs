@@ -179,7 +179,7 @@ impl QueueApi {
         for name in ["Nonce", "Signature"] {
             parameters.require(name)?;
         }
-        let key = self.access_key(id);
+        let key = self.node.access_key(id);
         let secret = key.as_ref().map_or("", |key| key.secret.as_str());
         let public = self.options.public_url.as_deref();
         let valid = is_valid_signature(request, parameters, public, secret);

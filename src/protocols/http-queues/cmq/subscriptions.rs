@@ -66,11 +66,7 @@ fn is_url(endpoint: &str) -> bool {
 impl CmqCall {
     /// Parses the request's attributes for a subscription to `topic`.
     fn changes(&self, topic: &Topic) -> Result<Changes, CmqError> {
-        let non_empty = |name: &str| {
-            let text = self.parameters.text(name);
-            text.filter(|text| !text.is_empty())
-        };
-        let retry = match non_empty("notifyStrategy") {
+        let retry = match self.parameters.non_empty("notifyStrategy") {
             None => None,
             Some(BACKOFF) => Some(RetryStrategy::Backoff),
             Some(DECAY) => Some(RetryStrategy::Decay),
@@ -80,7 +76,7 @@ impl CmqCall {
                 return Err(CmqError::new(error::STRATEGY, text));
             }
         };
-        let format = match non_empty("notifyContentFormat") {
+        let format = match self.parameters.non_empty("notifyContentFormat") {
             None => None,
             Some("JSON") => Some(DeliveryFormat::Cmq),
             Some("SIMPLIFIED") => Some(DeliveryFormat::Plain),

@@ -10,7 +10,8 @@ use super::queues::is_valid_name;
 use super::settings::SIZE_BYTES;
 use super::{ActionResult, CmqCall, empty_response, respond_with};
 use crate::error::uuid;
-use leveret_amqp::{AMQPValue, FieldArray, LongString};
+use leveret_amqp::AMQPValue;
+use leveret_amqp::value::long_string;
 use leveret_pubsub::topics::{
     Subscription, Topic, TopicMessage, TopicRouting, TopicService, header,
 };
@@ -102,7 +103,7 @@ impl CmqCall {
             let pipes = pipes.filter_map(|pipe| topology.queue(&self.vhost, &pipe).cloned());
             pipes.collect::<Vec<_>>()
         });
-        let waiting = self.queues.all_queue_stats(&pipes).await;
+        let waiting = self.queues.services.queue_stats(&pipes).await;
         let waiting = waiting.iter().map(|stats| stats.ready + stats.unsettled);
         respond_with(json!({
             "msgCount": waiting.sum::<u64>(),
@@ -137,8 +138,9 @@ impl CmqCall {
         respond_with(json!({"totalCount": topics.len(), "topicList": rows.collect::<Value>()}))
     }
 
-    /// Publishes bodies to the topic, and returns their message IDs once all are confirmed.
-    async fn post(&self, topic: &Topic, bodies: &[&str]) -> Result<Vec<String>, CmqError> {
+    /// Publishes one message or a batch to a topic, and responds once all are confirmed.
+    pub async fn publish(&self) -> ActionResult {
+        let (topic, bodies) = (self.topic()?, self.bodies()?);
         let key = self.parameters.text("routingKey").unwrap_or_default();
         if key.len() > KEY_MAX || key.matches('.').count() > DOTS_MAX {
             let reason = "it may have at most 64 bytes and 15 dots";
@@ -153,11 +155,8 @@ impl CmqCall {
         let mut headers = self.headers();
         let tags = self.tags("msgTag")?;
         if !tags.is_empty() {
-            let mut list = FieldArray::default();
-            for tag in &tags {
-                list.push(AMQPValue::LongString(LongString::from(tag.as_str())));
-            }
-            headers.insert(header::TAGS.into(), AMQPValue::FieldArray(list));
+            let list: Vec<AMQPValue> = tags.iter().map(|tag| long_string(tag)).collect();
+            headers.insert(header::TAGS.into(), AMQPValue::FieldArray(list.into()));
         }
         let mut posts = Vec::new();
         for body in bodies {
@@ -183,19 +182,6 @@ impl CmqCall {
                 });
             }
         }
-        Ok(ids)
-    }
-
-    pub async fn publish(&self) -> ActionResult {
-        let (topic, body) = (self.topic()?, self.body()?);
-        let ids = self.post(&topic, &[body]).await?;
-        respond_with(json!({"msgId": ids.concat()}))
-    }
-
-    pub async fn publish_batch(&self) -> ActionResult {
-        let (topic, bodies) = (self.topic()?, self.bodies()?);
-        let ids = self.post(&topic, &bodies).await?;
-        let ids = ids.iter().map(|id| json!({"msgId": id}));
-        respond_with(json!({"msgList": ids.collect::<Value>()}))
+        self.respond_with_ids(&ids)
     }
 }

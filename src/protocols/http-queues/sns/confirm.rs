@@ -12,9 +12,10 @@ use super::error::SnsError;
 use super::subscription_attributes::AUTHENTICATED;
 use super::{ActionResult, SnsCall, respond_with};
 use crate::error::uuid;
-use leveret_amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties};
+use leveret_amqp::{AMQPValue, FieldTable, LongString};
 use leveret_base::{Clock, WallClock};
 use leveret_core::{DirectClient, LONG_CONFIRM_TIMEOUT, MessageOrigin, Publication};
+use leveret_pubsub::persistent_properties;
 use leveret_pubsub::topics::{Subscription, Topic, header};
 
 const TOKEN_LIFETIME_MS: u64 = 2 * 24 * 3_600_000;
@@ -86,17 +87,11 @@ impl SnsCall {
                 )
             }
         };
-        let properties = Properties {
-            headers: Some(headers),
-            delivery_mode: Some(PERSISTENT),
-            message_id: Some(uuid().into()),
-            ..Properties::default()
-        };
         let direct = DirectClient::operator(&self.queues.node, vhost);
         let publication = Publication {
             exchange: Bytes::new(),
             routing_key: subscription.queue_name().into(),
-            properties: properties.encode(),
+            properties: persistent_properties(headers, uuid()),
             body: text.into(),
         };
         direct

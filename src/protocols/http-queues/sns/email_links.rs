@@ -7,8 +7,8 @@ use axum::body::Body;
 use axum::http::{HeaderValue, Response, header};
 
 use super::confirm::subscription_name_in;
-use super::{ActionResult, CONFIRM, SnsCall, build_response};
-use crate::xml;
+use super::{ActionResult, CONFIRM, SnsCall};
+use crate::{sqs, xml};
 use leveret_pubsub::topics::SubscriptionProtocol;
 
 /// An unsigned request to confirm or end an e-mail subscription.
@@ -68,7 +68,7 @@ impl EmailLink {
         xml::text(&mut html, "h1", &self.topic);
         xml::text(&mut html, "p", text);
         html.extend([form, "</html>"]);
-        let mut response = build_response(status, "text/html; charset=utf-8", request_id, html);
+        let mut response = sqs::response(status, "text/html; charset=utf-8", request_id, html);
         for (name, value) in [
             (
                 header::CONTENT_SECURITY_POLICY,

@@ -6,13 +6,14 @@
 
 use serde_json::{Map, Value, json};
 
-use super::SnsCall;
 use super::error::SnsError;
+use super::topics::store_attribute;
 use crate::error::uuid_from_bytes;
 use crate::settings::parse_switch;
 use crate::sqs;
 use leveret_amqp::attributes::string_header;
-use leveret_amqp::{AMQPValue, FieldTable, LongString};
+use leveret_amqp::value::long_string;
+use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_core::fifo::{self, DEDUPLICATION, GROUP, SEQUENCE};
 use leveret_pubsub::topics::{Topic, TopicMessage};
 use leveret_queue::set::OriginalPublish;
@@ -45,10 +46,7 @@ pub fn set_attribute(topic: &mut Topic, name: &str, value: &str) -> Result<(), S
         (BY_CONTENT, _) => return invalid("must be true or false"),
         _ => return invalid("must be Topic or MessageGroup"),
     };
-    match store {
-        true => drop(topic.attributes.insert(name.to_owned(), value.to_owned())),
-        false => drop(topic.attributes.remove(name)),
-    }
+    store_attribute(&mut topic.attributes, name, store.then_some(value));
     Ok(())
 }
 
@@ -61,10 +59,6 @@ pub fn add_default_attributes(attributes: &mut Value) {
     ] {
         attributes[name] = json!(value);
     }
-}
-
-fn text(value: &str) -> AMQPValue {
-    AMQPValue::LongString(LongString::from(value))
 }
 
 /// Returns and validates a client-supplied group or deduplication ID.
@@ -86,7 +80,7 @@ pub fn add_fifo_headers(
 ) -> Result<(), SnsError> {
     let group = id(members, "MessageGroupId")?;
     if let Some(group) = group {
-        headers.insert(GROUP.into(), text(group));
+        headers.insert(GROUP.into(), long_string(group));
         headers.insert(fifo::FAIR.into(), AMQPValue::Boolean(true));
     }
     let deduplication_id = id(members, "MessageDeduplicationId")?;
@@ -112,11 +106,11 @@ pub fn add_fifo_headers(
         }
         _ => return Err(SnsError::invalid(NO_DEDUPLICATION_ID)),
     };
-    headers.insert(DEDUPLICATION.into(), text(&deduplication_id));
+    headers.insert(DEDUPLICATION.into(), long_string(&deduplication_id));
     if topic.attributes.contains_key(SCOPE) {
-        headers.insert(fifo::SCOPE.into(), text("messageGroup"));
+        headers.insert(fifo::SCOPE.into(), long_string("messageGroup"));
     }
-    headers.insert(SEQUENCE.into(), text(&sqs::sequence_number()));
+    headers.insert(SEQUENCE.into(), long_string(&sqs::sequence_number()));
     Ok(())
 }
 
@@ -156,16 +150,14 @@ impl PublishedIds {
     }
 }
 
-impl SnsCall {
-    /// Checks that the name and the attribute of a new FIFO topic agree.
-    pub fn check_fifo(topic: &Topic, attributes: &[(String, String)]) -> Result<(), SnsError> {
-        if topic.is_fifo() && !attributes.iter().any(|(name, _)| name == FIFO_TOPIC) {
-            let text =
-                "Topic Name Reason: a name that ends in .fifo needs the attribute FifoTopic=true";
-            return Err(SnsError::invalid(text));
-        }
-        Ok(())
+/// Checks that the name and the attribute of a new FIFO topic agree.
+pub fn check_fifo(topic: &Topic, attributes: &[(String, String)]) -> Result<(), SnsError> {
+    if topic.is_fifo() && !attributes.iter().any(|(name, _)| name == FIFO_TOPIC) {
+        let text =
+            "Topic Name Reason: a name that ends in .fifo needs the attribute FifoTopic=true";
+        return Err(SnsError::invalid(text));
     }
+    Ok(())
 }
 
 #[cfg(test)]

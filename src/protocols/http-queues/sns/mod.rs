@@ -22,12 +22,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::body::Body;
-use axum::http::{Method, Response, header};
+use axum::http::{Method, Response};
 use serde_json::{Map, Value};
 
 use self::email_links::EmailLink;
 use self::error::SnsError;
 use super::error::uuid;
+use super::sqs::response;
 use super::{QueueApi, QueueRequest};
 use leveret_core::Principal;
 use leveret_pubsub::topics::TopicService;
@@ -121,19 +122,7 @@ pub async fn sns_response(queues: Arc<QueueApi>, request: QueueRequest) -> Respo
             (error.status, body)
         }
     };
-    build_response(status, "text/xml", &id, body)
-}
-
-fn build_response(
-    status: u16,
-    content_type: &'static str,
-    id: &str,
-    body: String,
-) -> Response<Body> {
-    let response = Response::builder().status(status);
-    let response = response.header(header::CONTENT_TYPE, content_type);
-    let response = response.header("x-amzn-RequestId", id);
-    response.body(Body::from(body)).unwrap_or_default()
+    response(status, "text/xml", &id, body)
 }
 
 /// Serves the certificate with which subscribers verify message signatures.
@@ -146,15 +135,10 @@ async fn certificate(queues: &Arc<QueueApi>, path: &str) -> Response<Body> {
     });
     match key.await.unwrap_or_else(|timeout| Err(timeout.0)) {
         Ok((name, pem)) if path[1..] == name => {
-            build_response(200, "application/x-pem-file", &uuid(), pem)
+            response(200, "application/x-pem-file", &uuid(), pem)
         }
-        Ok(_) => build_response(
-            404,
-            "text/plain",
-            &uuid(),
-            "There is no such certificate.".to_owned(),
-        ),
-        Err(reason) => build_response(503, "text/plain", &uuid(), reason),
+        Ok(_) => response(404, "text/plain", &uuid(), "There is no such certificate."),
+        Err(reason) => response(503, "text/plain", &uuid(), reason),
     }
 }
 

@@ -59,8 +59,7 @@ impl SnsCall {
     }
 
     fn vhost_for_account(&self, account: &str) -> String {
-        let vhost = self.queues.vhost_of_account(account);
-        vhost.unwrap_or_else(|| self.vhost.clone())
+        self.queues.vhost_of_account(account, &self.vhost)
     }
 
     /// Returns the virtual host and topic name in an ARN.

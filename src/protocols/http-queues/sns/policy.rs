@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::error::SnsError;
 use super::topics::POLICY;
 use super::{ActionResult, SnsCall, respond_with};
+use crate::sqs::allow_statement;
 use leveret_pubsub::topics::Topic;
 
 /// The actions that a policy may allow.
@@ -19,14 +20,6 @@ const ACTIONS: [&str; 8] = [
     "ListSubscriptionsByTopic",
     "Publish",
 ];
-
-/// Returns a single item as itself, and several as an array.
-fn one_or_many(mut all: Vec<String>) -> Value {
-    match all.len() {
-        1 => json!(all.remove(0)),
-        _ => json!(all),
-    }
-}
 
 impl SnsCall {
     /// Returns a topic's policy, or the default policy if it has none.
@@ -79,16 +72,8 @@ impl SnsCall {
             let text = "Policy statement action out of service scope!";
             return Err(SnsError::new("InvalidParameter", 400, text));
         }
-        let accounts = self.texts("AWSAccountId").into_iter();
-        let accounts = accounts.map(|account| format!("arn:aws:iam::{account}:root"));
-        let actions = actions.iter().map(|action| format!("SNS:{action}"));
-        statements.push(json!({
-            "Sid": label,
-            "Effect": "Allow",
-            "Principal": {"AWS": one_or_many(accounts.collect())},
-            "Action": one_or_many(actions.collect()),
-            "Resource": self.topic_arn(&vhost, &topic),
-        }));
+        let (accounts, arn) = (self.texts("AWSAccountId"), self.topic_arn(&vhost, &topic));
+        statements.push(allow_statement("SNS", label, &accounts, &actions, &arn));
         self.store_policy(&vhost, &topic, &policy).await
     }
 

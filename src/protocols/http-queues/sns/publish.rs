@@ -11,9 +11,11 @@ use super::error::SnsError;
 use super::fifo_topics::{self, PublishedIds};
 use super::{ActionResult, SnsCall, respond_with};
 use crate::error::uuid;
-use crate::sqs::{self, SENDER};
+use crate::messages::{SENDER, attributes_size};
+use crate::sqs;
 use leveret_amqp::attributes::{self, Attributes, TRACE};
-use leveret_amqp::{AMQPValue, FieldTable, LongString, ShortString};
+use leveret_amqp::value::long_string;
+use leveret_amqp::{AMQPValue, FieldTable, ShortString};
 use leveret_base::json_limit::has_too_many_values;
 use leveret_pubsub::topics::{Topic, TopicMessage, header};
 
@@ -21,10 +23,6 @@ const DEFAULT_SIZE_MAX: u64 = 256 << 10;
 const PROTOCOL_BODIES_BYTES_MAX: usize = 64 << 10;
 const SUBJECT_MAX: usize = 100;
 const ENTRIES_MAX: usize = 10;
-
-fn text(value: &str) -> AMQPValue {
-    AMQPValue::LongString(LongString::from(value))
-}
 
 /// Splits a JSON-structured message into the body for queues and the bodies for other protocols.
 fn protocol_bodies(message: &str) -> Result<(String, FieldTable), SnsError> {
@@ -46,7 +44,7 @@ fn protocol_bodies(message: &str) -> Result<(String, FieldTable), SnsError> {
         let fallback = if name == "default" { &body } else { default };
         if let Some(other) = body_for(name).filter(|other| *other != fallback) {
             size += other.len();
-            others.insert(ShortString::from(name), text(other));
+            others.insert(ShortString::from(name), long_string(other));
         }
     }
     if size > PROTOCOL_BODIES_BYTES_MAX {
@@ -63,13 +61,6 @@ fn check_subject(subject: &str) -> Result<(), SnsError> {
         true => Ok(()),
         false => Err(SnsError::invalid("Subject")),
     }
-}
-
-fn attributes_size(attributes: &Attributes) -> usize {
-    let sizes = attributes
-        .iter()
-        .map(|(name, attribute)| name.len() + attribute.size());
-    sizes.sum()
 }
 
 impl SnsCall {
@@ -111,14 +102,14 @@ impl SnsCall {
         if (message.len() + attributes_size(&supplied)) as u64 > size_max {
             return Err(SnsError::invalid("Message too long"));
         }
-        headers.insert(SENDER.into(), text(self.user.name()));
+        headers.insert(SENDER.into(), long_string(self.user.name()));
         attributes::add_to_headers(&mut headers, &supplied);
         if let Some(trace) = &self.trace {
-            headers.insert(TRACE.into(), text(trace));
+            headers.insert(TRACE.into(), long_string(trace));
         }
         if let Some(subject) = member("Subject") {
             check_subject(subject)?;
-            headers.insert(header::SUBJECT.into(), text(subject));
+            headers.insert(header::SUBJECT.into(), long_string(subject));
         }
         fifo_topics::add_fifo_headers(topic, members, &mut headers)?;
         Ok(TopicMessage {
@@ -204,10 +195,8 @@ impl SnsCall {
                 posts.len() - 1
             });
             // As at Amazon, a missing FIFO parameter fails the entire batch.
-            if let Some(error) = ready
-                .as_ref()
-                .err()
-                .filter(|error| fifo_topics::is_missing_fifo_parameter(error))
+            if let Err(error) = &ready
+                && fifo_topics::is_missing_fifo_parameter(error)
             {
                 return Err(error.clone());
             }

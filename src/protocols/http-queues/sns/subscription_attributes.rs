@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::error::SnsError;
 use super::subscriptions::needs_confirmation;
-use super::topics::DELIVERY_POLICY;
+use super::topics::{DELIVERY_POLICY, store_attribute};
 use super::{ActionResult, SnsCall, respond_with};
 use crate::settings::parse_switch;
 use leveret_pubsub::push::{DeliveryPolicy, FilterPolicy};
@@ -78,14 +78,8 @@ impl SnsCall {
             _ => return Err(SnsError::invalid("AttributeName")),
         }
         if matches!(name, DELIVERY_POLICY | ROLE | REDRIVE) {
-            match value {
-                "" => drop(subscription.attributes.remove(name)),
-                value => drop(
-                    subscription
-                        .attributes
-                        .insert(name.to_owned(), value.to_owned()),
-                ),
-            }
+            let text = Some(value).filter(|text| !text.is_empty());
+            store_attribute(&mut subscription.attributes, name, text);
         }
         Ok(())
     }
@@ -160,15 +154,11 @@ impl SnsCall {
                     RAW => existing.format = requested.format,
                     FILTER => existing.filter_policy = requested.filter_policy,
                     SCOPE => existing.filters_body = requested.filters_body,
+                    REDRIVE => existing.dead_letter_queue = requested.dead_letter_queue,
                     _ => {}
                 }
-                if attribute == REDRIVE {
-                    existing.dead_letter_queue = requested.dead_letter_queue;
-                }
-                match requested.attributes.remove(attribute) {
-                    Some(text) => drop(existing.attributes.insert(attribute.to_owned(), text)),
-                    None => drop(existing.attributes.remove(attribute)),
-                }
+                let text = requested.attributes.get(attribute).map(String::as_str);
+                store_attribute(&mut existing.attributes, attribute, text);
             })
             .await?;
         respond_with(Value::Null)

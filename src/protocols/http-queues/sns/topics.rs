@@ -29,6 +29,14 @@ fn is_stored_only(name: &str) -> bool {
     ) || feedback.iter().any(|suffix| name.ends_with(suffix))
 }
 
+/// Stores the text of an attribute of a topic or subscription. `None` removes it.
+pub fn store_attribute(attributes: &mut BTreeMap<String, String>, name: &str, text: Option<&str>) {
+    match text {
+        Some(text) => drop(attributes.insert(name.to_owned(), text.to_owned())),
+        None => drop(attributes.remove(name)),
+    }
+}
+
 /// Sets a topic's attribute. An empty value removes it.
 fn set_attribute(topic: &mut Topic, name: &str, value: &str) -> Result<(), SnsError> {
     if value.len() > TEXT_BYTES_MAX {
@@ -59,10 +67,8 @@ fn set_attribute(topic: &mut Topic, name: &str, value: &str) -> Result<(), SnsEr
         name if is_stored_only(name) => {}
         _ => return Err(SnsError::invalid("AttributeName")),
     }
-    match value {
-        "" => drop(topic.attributes.remove(name)),
-        value => drop(topic.attributes.insert(name.to_owned(), value.to_owned())),
-    }
+    let text = Some(value).filter(|text| !text.is_empty());
+    store_attribute(&mut topic.attributes, name, text);
     Ok(())
 }
 
@@ -137,7 +143,7 @@ impl SnsCall {
             self.check_protection(name, value)?;
             set_attribute(&mut topic, name, value)?;
         }
-        Self::check_fifo(&topic, &attributes)?;
+        fifo_topics::check_fifo(&topic, &attributes)?;
         let requested = topic.clone();
         let topic = match self.topic_service(&self.vhost).create(topic).await {
             Ok(created) => created,
@@ -223,10 +229,8 @@ impl SnsCall {
         service
             .update_topic(&topic.name, |existing| {
                 existing.size_max = topic.size_max;
-                match topic.attributes.remove(name) {
-                    Some(text) => drop(existing.attributes.insert(name.to_owned(), text)),
-                    None => drop(existing.attributes.remove(name)),
-                }
+                let text = topic.attributes.get(name).map(String::as_str);
+                store_attribute(&mut existing.attributes, name, text);
             })
             .await?;
         respond_with(Value::Null)

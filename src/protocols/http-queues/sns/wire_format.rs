@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
+use crate::error::fault_side;
 use crate::xml::{element, text};
 
 const NAMESPACE: &str = "http://sns.amazonaws.com/doc/2010-03-31/";
@@ -32,11 +33,11 @@ impl Tree {
     }
 
     /// Returns the children with numeric keys, in numeric order.
-    fn into_ordered_items(self) -> Vec<Self> {
+    fn into_ordered_items(self) -> impl Iterator<Item = Self> {
         let items = self.parts.into_iter();
         let items = items.filter_map(|(number, item)| Some((number.parse::<u32>().ok()?, item)));
         let items: BTreeMap<u32, Self> = items.collect();
-        items.into_values().collect()
+        items.into_values()
     }
 
     fn into_entry(mut self) -> Option<(String, Value)> {
@@ -51,32 +52,25 @@ impl Tree {
 
     fn into_json(mut self) -> Value {
         if let Some(items) = self.parts.remove("member") {
-            return items
-                .into_ordered_items()
-                .into_iter()
-                .map(Self::into_json)
-                .collect();
+            return items.into_ordered_items().map(Self::into_json).collect();
         }
         if let Some(items) = self.parts.remove("entry") {
             return Value::Object(
                 items
                     .into_ordered_items()
-                    .into_iter()
                     .filter_map(Self::into_entry)
                     .collect(),
             );
         }
         match self.value {
             Some(value) => Value::from(value),
-            None => {
-                let members = self.parts.into_iter();
-                Value::Object(
-                    members
-                        .map(|(name, part)| (name, part.into_json()))
-                        .collect(),
-                )
-            }
+            None => Value::Object(self.into_fields()),
         }
+    }
+
+    fn into_fields(self) -> Map<String, Value> {
+        let parts = self.parts.into_iter();
+        parts.map(|(name, part)| (name, part.into_json())).collect()
     }
 }
 
@@ -88,10 +82,7 @@ pub fn parameter_fields(parameters: &[(String, String)]) -> Map<String, Value> {
             tree.insert(name.split('.'), value);
         }
     }
-    let parameter_fields = tree.parts.into_iter();
-    parameter_fields
-        .map(|(name, part)| (name, part.into_json()))
-        .collect()
+    tree.into_fields()
 }
 
 fn write(out: &mut String, name: &str, value: &Value) {
@@ -136,11 +127,7 @@ pub fn response_xml(action: &str, members: &Map<String, Value>, request_id: &str
 pub fn error_xml(client_error: bool, code: &str, message: &str, request_id: &str) -> String {
     let mut out = format!("<ErrorResponse xmlns=\"{NAMESPACE}\">");
     element(&mut out, "Error", |out| {
-        text(
-            out,
-            "Type",
-            if client_error { "Sender" } else { "Receiver" },
-        );
+        text(out, "Type", fault_side(client_error));
         text(out, "Code", code);
         text(out, "Message", message);
     });

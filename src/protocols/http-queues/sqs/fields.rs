@@ -31,6 +31,11 @@ fn type_error(value: &Value, name: &str, reason: &str) -> SqsError {
     SqsError::value(&value.to_string(), name, reason)
 }
 
+fn as_string<'a>(value: &'a Value<'a>, name: &str) -> Result<&'a str, SqsError> {
+    let text = value.as_str();
+    text.ok_or_else(|| type_error(value, name, "Must be a string."))
+}
+
 impl<'a> Fields<'a> {
     fn get(self, name: &str) -> Option<&'a Value<'a>> {
         let last = self.0.iter().rfind(|(key, _)| **key == *name);
@@ -40,11 +45,9 @@ impl<'a> Fields<'a> {
 
     /// Returns a string field.
     pub fn text(self, name: &str) -> Result<Option<&'a str>, SqsError> {
-        match self.get(name) {
-            None => Ok(None),
-            Some(Value::Str(text)) => Ok(Some(text)),
-            Some(other) => Err(type_error(other, name, "Must be a string.")),
-        }
+        self.get(name)
+            .map(|value| as_string(value, name))
+            .transpose()
     }
 
     /// Returns a string field that must be present and not empty.
@@ -83,11 +86,8 @@ impl<'a> Fields<'a> {
         match self.get(name) {
             None => Ok(Vec::new()),
             Some(Value::Array(items)) => {
-                let text = |item: &Value| match item {
-                    Value::Str(text) => Ok(text.to_string()),
-                    other => Err(type_error(other, name, "Must be a string.")),
-                };
-                items.iter().map(text).collect()
+                let texts = items.iter().map(|item| as_string(item, name));
+                texts.map(|text| text.map(str::to_owned)).collect()
             }
             Some(other) => Err(type_error(other, name, "Must be a list.")),
         }
@@ -104,11 +104,9 @@ impl<'a> Fields<'a> {
     /// Returns a map of strings as names and values.
     pub fn map(self, name: &str) -> Result<Vec<(&'a str, &'a str)>, SqsError> {
         let pairs = self.object(name)?.into_iter().flatten();
-        let pair = |(key, value): (&'a str, &'a Value)| match value {
-            Value::Str(text) => Ok((key, &**text)),
-            other => Err(type_error(other, key, "Must be a string.")),
-        };
-        pairs.map(pair).collect()
+        pairs
+            .map(|(key, value)| Ok((key, as_string(value, key)?)))
+            .collect()
     }
 
     /// Validates a batch as a whole, and returns its entries with their IDs. Individual entries may still be invalid.

@@ -31,11 +31,12 @@ use serde_json::{Map, Value, json};
 pub use self::error::SqsError;
 use self::fields::Fields;
 use self::parsed_request::ParsedRequest;
+pub use self::policy::allow_statement;
 use self::response_writer::ResponseWriter;
 pub use self::send::{content_deduplication_id, format_sequence_number, sequence_number};
+use self::settle::{parse_delete, parse_visibility_change};
 use super::attributes::Attribute;
-use super::error::uuid;
-pub use super::messages::SENDER;
+use super::error::{fault_side, uuid};
 use super::wire::WireProtocol;
 use super::{QueueApi, QueueRequest};
 use leveret_core::{DirectClient, Principal};
@@ -170,10 +171,12 @@ impl SqsCall {
             "ReceiveMessage" => self.receive().await,
             "SendMessage" => Box::pin(self.send()).await,
             "SendMessageBatch" => Box::pin(self.send_batch()).await,
-            "DeleteMessage" => Box::pin(self.delete_message()).await,
-            "DeleteMessageBatch" => Box::pin(self.delete_messages()).await,
-            "ChangeMessageVisibility" => Box::pin(self.change_visibility()).await,
-            "ChangeMessageVisibilityBatch" => Box::pin(self.change_visibilities()).await,
+            "DeleteMessage" => Box::pin(self.settle_one(parse_delete)).await,
+            "DeleteMessageBatch" => Box::pin(self.settle_batch(parse_delete)).await,
+            "ChangeMessageVisibility" => Box::pin(self.settle_one(parse_visibility_change)).await,
+            "ChangeMessageVisibilityBatch" => {
+                Box::pin(self.settle_batch(parse_visibility_change)).await
+            }
             _ => {
                 let members = Box::pin(self.dispatch()).await?;
                 Ok(members.map(|members| self.response_writer(0).with_fields(&members)))
@@ -275,7 +278,13 @@ impl BatchIds {
     }
 }
 
-fn response(status: u16, kind: &'static str, id: &str, body: impl Into<Body>) -> Response<Body> {
+/// Builds a response of SQS or SNS. `kind` is its content type, and `id` the ID of the request.
+pub fn response(
+    status: u16,
+    kind: &'static str,
+    id: &str,
+    body: impl Into<Body>,
+) -> Response<Body> {
     let response = Response::builder().status(status);
     let response = response.header(header::CONTENT_TYPE, HeaderValue::from_static(kind));
     let response = response.header(const { HeaderName::from_static("x-amzn-requestid") }, id);
@@ -291,14 +300,10 @@ fn json_response(result: ActionResult<ResponseWriter>, id: &str) -> Response<Bod
             let name = format!("com.amazonaws.sqs#{}", error.kind.name);
             let body = json!({"__type": name, "message": error.text});
             let mut response = response(error.kind.status, KIND, id, body.to_string());
-            let fault_side = if error.is_client_error() {
-                "Sender"
-            } else {
-                "Receiver"
-            };
+            let side = fault_side(error.is_client_error());
             // SDKs that remain compatible with the query protocol identify the error by this header.
             if let Ok(code) =
-                HeaderValue::from_bytes(format!("{};{fault_side}", error.kind.code).as_bytes())
+                HeaderValue::from_bytes(format!("{};{side}", error.kind.code).as_bytes())
             {
                 response.headers_mut().insert("x-amzn-query-error", code);
             }

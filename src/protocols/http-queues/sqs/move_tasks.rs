@@ -12,8 +12,8 @@ use serde_json::{Map, Value, json};
 use super::error::{self, SqsError};
 use super::{ActionResult, SqsCall, respond_with};
 use crate::error::uuid;
-use crate::settings::{put_setting, text_setting, text_value};
-use leveret_amqp::FieldTable;
+use crate::settings::{text_setting, text_value};
+use leveret_amqp::value::table;
 use leveret_base::text::percent_encode;
 use leveret_base::{Clock, WallClock};
 use leveret_core::DirectClient;
@@ -52,12 +52,7 @@ impl SqsCall {
     }
 
     async fn store_tasks(&self, queue: &QueueRecord, tasks: Vec<Value>) -> Result<(), SqsError> {
-        let mut settings = FieldTable::default();
-        put_setting(
-            &mut settings,
-            TASKS,
-            text_value(&Value::Array(tasks).to_string()),
-        );
+        let settings = table([(TASKS, text_value(&Value::Array(tasks).to_string()))]);
         // A user who may move messages does not need the configure permission.
         let direct = DirectClient::operator(&self.queues.node, &queue.vhost);
         direct
@@ -71,16 +66,11 @@ impl SqsCall {
         let queue = self.queue_by_arn("SourceArn", arn)?;
         let topology = self.queues.node.topology();
         topology.read(|topology| {
+            let access = topology.access(&self.user);
             let source = Resource::Queue(&queue.name);
-            topology
-                .access(&self.user)
-                .check_permission(&queue.vhost, source, Permission::Read)?;
+            access.check_permission(&queue.vhost, source, Permission::Read)?;
             let default_exchange = Resource::Exchange("");
-            topology.access(&self.user).check_permission(
-                &queue.vhost,
-                default_exchange,
-                Permission::Write,
-            )
+            access.check_permission(&queue.vhost, default_exchange, Permission::Write)
         })?;
         Ok(queue)
     }
@@ -124,9 +114,6 @@ impl SqsCall {
             Some(target) => shovel["dest-queue"] = json!(target.name),
             None => shovel["dest-original-queue"] = json!(true),
         }
-        if let Some(rate) = rate {
-            shovel["rate"] = json!(rate);
-        }
         let id = uuid();
         let mut task = json!({
             "id": id,
@@ -138,6 +125,7 @@ impl SqsCall {
             task["DestinationArn"] = json!(self.arn(&target.vhost, &target.name));
         }
         if let Some(rate) = rate {
+            shovel["rate"] = json!(rate);
             task["MaxNumberOfMessagesPerSecond"] = json!(rate);
         }
         let mut all = self.current_tasks(&queue).await;

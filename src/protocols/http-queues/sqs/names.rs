@@ -67,8 +67,7 @@ impl SqsCall {
     }
 
     fn vhost_for_account(&self, account: &str) -> String {
-        let vhost = self.queues.vhost_of_account(account);
-        vhost.unwrap_or_else(|| self.vhost.clone())
+        self.queues.vhost_of_account(account, &self.vhost)
     }
 
     /// Looks up a queue that the user may see.

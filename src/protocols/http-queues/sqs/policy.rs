@@ -9,6 +9,7 @@ use super::names::parse_arn;
 use super::settings;
 use super::{ActionResult, SqsCall};
 use crate::settings::{number_setting, put_setting, text_setting, text_value};
+use leveret_amqp::value::table;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::json_limit::has_too_many_values;
 use leveret_topology::QueueRecord;
@@ -47,10 +48,6 @@ pub fn parse_policy(text: &str) -> Option<Map<String, Value>> {
         *receives = json!(number);
     }
     Some(policy)
-}
-
-fn redrive_error(value: &str, reason: &str) -> SqsError {
-    SqsError::value(value, "RedrivePolicy", reason)
 }
 
 /// Validates a `RedriveAllowPolicy`.
@@ -113,11 +110,11 @@ impl SqsCall {
             put_setting(settings, TARGET_ARN, AMQPValue::Void);
             return Ok(());
         }
-        let policy = parse_policy(value);
-        let policy = policy.ok_or_else(|| redrive_error(value, "It is not a JSON object."))?;
+        let invalid = |reason: &str| SqsError::value(value, "RedrivePolicy", reason);
+        let policy = parse_policy(value).ok_or_else(|| invalid("It is not a JSON object."))?;
         let missing = |key: &str| {
             let reason = format!("Redrive policy does not contain mandatory attribute: {key}.");
-            redrive_error(value, &reason)
+            invalid(&reason)
         };
         let arn = policy.get("deadLetterTargetArn").and_then(Value::as_str);
         let arn = arn.ok_or_else(|| missing("deadLetterTargetArn"))?;
@@ -128,10 +125,7 @@ impl SqsCall {
             .as_i64()
             .filter(|receives| (1..=1000).contains(receives));
         let receives = receives.ok_or_else(|| {
-            redrive_error(
-                value,
-                "Invalid value for maxReceiveCount: must be a number from 1 to 1000.",
-            )
+            invalid("Invalid value for maxReceiveCount: must be a number from 1 to 1000.")
         })?;
         let target = self.queue_in_arn(arn).map_err(|error| match error.kind {
             error::NO_QUEUE => SqsError::new(
@@ -141,8 +135,7 @@ impl SqsCall {
             _ => error,
         })?;
         if *target.vhost != *vhost || target.name == name {
-            return Err(redrive_error(
-                value,
+            return Err(invalid(
                 "The dead-letter queue must be another queue of the same account.",
             ));
         }
@@ -151,8 +144,7 @@ impl SqsCall {
             return Err(SqsError::new(error::COMBINATION, text));
         }
         if !accepts_dead_letters_from(&target, &self.arn(vhost, name)) {
-            return Err(redrive_error(
-                value,
+            return Err(invalid(
                 "The redrive allow policy of the dead-letter queue does not allow it.",
             ));
         }
@@ -198,13 +190,8 @@ impl SqsCall {
                 Value::Object(policy).to_string()
             }
         };
-        let mut settings = FieldTable::default();
-        put_setting(&mut settings, POLICY, text_value(&text));
-        let direct = self.direct(&queue.vhost);
-        direct
-            .update_queue_settings(&queue.name, settings, Default::default())
-            .await?;
-        Ok(None)
+        let settings = table([(POLICY, text_value(&text))]);
+        self.update_queue(queue, settings, Default::default()).await
     }
 
     pub async fn add_permission(&self) -> ActionResult {
@@ -240,22 +227,8 @@ impl SqsCall {
         if statements.iter().any(|statement| statement["Sid"] == label) {
             return Err(SqsError::value(label, "Label", "Already exists."));
         }
-        // A single item is written without an array.
-        let one_or_many = |mut all: Vec<String>| match all.len() {
-            1 => json!(all.remove(0)),
-            _ => json!(all),
-        };
-        let accounts = accounts
-            .iter()
-            .map(|account| format!("arn:aws:iam::{account}:root"));
-        let actions = actions.iter().map(|action| format!("SQS:{action}"));
-        statements.push(json!({
-            "Sid": label,
-            "Effect": "Allow",
-            "Principal": {"AWS": one_or_many(accounts.collect())},
-            "Action": one_or_many(actions.collect()),
-            "Resource": self.arn(&queue.vhost, &queue.name),
-        }));
+        let arn = self.arn(&queue.vhost, &queue.name);
+        statements.push(allow_statement("SQS", label, &accounts, &actions, &arn));
         self.store_policy(&queue, policy, statements).await
     }
 
@@ -274,6 +247,30 @@ impl SqsCall {
         }
         self.store_policy(&queue, policy, statements).await
     }
+}
+
+/// Returns the policy statement that AddPermission adds. `service` is `SQS` or `SNS`.
+pub fn allow_statement(
+    service: &str,
+    label: &str,
+    accounts: &[String],
+    actions: &[String],
+    arn: &str,
+) -> Value {
+    // A single item is written without an array.
+    let one_or_many = |mut all: Vec<String>| match all.len() {
+        1 => json!(all.remove(0)),
+        _ => json!(all),
+    };
+    let accounts = accounts.iter().map(|id| format!("arn:aws:iam::{id}:root"));
+    let actions = actions.iter().map(|action| format!("{service}:{action}"));
+    json!({
+        "Sid": label,
+        "Effect": "Allow",
+        "Principal": {"AWS": one_or_many(accounts.collect())},
+        "Action": one_or_many(actions.collect()),
+        "Resource": arn,
+    })
 }
 
 fn statements(policy: &Map<String, Value>) -> Vec<Value> {

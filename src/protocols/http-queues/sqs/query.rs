@@ -3,10 +3,12 @@
 //! Parameters use indexes where JSON uses nesting: `Attribute.1.Name=VisibilityTimeout&Attribute.1.Value=5`. Indexes may have gaps. Unknown
 //! parameters are kept as strings and ignored.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
+use crate::error::fault_side;
 use crate::xml::{element, text};
 
 /// How a numbered parameter is written.
@@ -121,11 +123,8 @@ fn collect_items(shape: &Shape, items: &BTreeMap<u32, Vec<Pair<'_>>>) -> Value {
     }
 }
 
-/// Returns a field's XML element name and, for a map, the names of its key and value elements.
-pub fn element_of<'a>(
-    member: &'a str,
-    action: &str,
-) -> (std::borrow::Cow<'a, str>, &'static str, &'static str) {
+/// Returns a field's XML element name and, for a map, the name of its key element.
+pub fn element_of<'a>(member: &'a str, action: &str) -> (Cow<'a, str>, &'static str) {
     let (name, key) = match member {
         "QueueUrls" | "queueUrls" => ("QueueUrl", ""),
         "Messages" => ("Message", ""),
@@ -133,16 +132,15 @@ pub fn element_of<'a>(
         "MessageAttributes" => ("MessageAttribute", "Name"),
         "Tags" => ("Tag", "Key"),
         "Failed" => ("BatchResultErrorEntry", ""),
-        "Successful" => return (format!("{action}ResultEntry").into(), "", ""),
-        "Results" => return (format!("{action}ResultEntry").into(), "", ""),
+        "Successful" | "Results" => return (format!("{action}ResultEntry").into(), ""),
         other => (other, ""),
     };
-    (name.into(), key, "Value")
+    (name.into(), key)
 }
 
 /// Writes a field as XML.
 pub fn write(out: &mut String, member: &str, value: &Value, action: &str) {
-    let (name, key, inner) = element_of(member, action);
+    let (name, key) = element_of(member, action);
     match value {
         Value::Array(items) => {
             for item in items {
@@ -153,7 +151,7 @@ pub fn write(out: &mut String, member: &str, value: &Value, action: &str) {
             for (one, value) in pairs {
                 element(out, &name, |out| {
                     text(out, key, one);
-                    write_one(out, inner, value, action);
+                    write_one(out, "Value", value, action);
                 });
             }
         }
@@ -194,11 +192,7 @@ pub fn response_xml(action: &str, result: Option<&str>, request_id: &str) -> Str
 pub fn error_xml(client_error: bool, code: &str, message: &str, request_id: &str) -> String {
     let mut out = format!("<?xml version=\"1.0\"?><ErrorResponse xmlns=\"{NAMESPACE}\">");
     element(&mut out, "Error", |out| {
-        text(
-            out,
-            "Type",
-            if client_error { "Sender" } else { "Receiver" },
-        );
+        text(out, "Type", fault_side(client_error));
         text(out, "Code", code);
         text(out, "Message", message);
         out.push_str("<Detail/>");

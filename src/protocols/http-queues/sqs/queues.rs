@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use super::error::{self, SqsError};
 use super::move_tasks::sends_to;
@@ -23,11 +23,6 @@ use leveret_topology::QueueRecord;
 const DEDUPLICATION_MS: i32 = 300_000;
 /// The maximum number of queues in one response.
 const PAGE_SIZE_MAX: usize = 1000;
-
-/// Returns the `NextToken` that continues a list after this name.
-fn token(name: &str) -> String {
-    URL_SAFE_NO_PAD.encode(name)
-}
 
 impl SqsCall {
     pub async fn create(&self) -> ActionResult {
@@ -86,6 +81,20 @@ impl SqsCall {
         respond_with(json!({"QueueUrl": self.url(&queue)}))
     }
 
+    /// Changes a queue's settings and tags with the user's permissions.
+    pub async fn update_queue(
+        &self,
+        queue: &QueueRecord,
+        settings: FieldTable,
+        tags: tags::Tags,
+    ) -> ActionResult {
+        let direct = self.direct(&queue.vhost);
+        direct
+            .update_queue_settings(&queue.name, settings, tags)
+            .await?;
+        Ok(None)
+    }
+
     pub async fn delete(&self) -> ActionResult {
         let queue = self.queue()?;
         let direct = self.direct(&queue.vhost);
@@ -109,12 +118,12 @@ impl SqsCall {
         Ok(None)
     }
 
-    /// Returns one page of queue URLs in name order, starting after `NextToken`, and the token for the next page.
+    /// Returns one page of queue URLs in name order, starting after `NextToken`, and the response field with the next token, if any.
     fn page(
         &self,
         vhost: &str,
         is_match: impl Fn(&QueueRecord) -> bool,
-    ) -> Result<(Vec<String>, Option<String>), SqsError> {
+    ) -> Result<(Vec<String>, Map<String, Value>), SqsError> {
         let fields = self.fields();
         let max = fields.number("MaxResults", 1..=PAGE_SIZE_MAX as u64)?;
         let after = fields.text("NextToken")?.map(|token| {
@@ -152,33 +161,27 @@ impl SqsCall {
                 more,
             )
         });
-        let next = names.last().filter(|_| more && max.is_some());
-        let next = next.map(|name| token(name));
+        let mut members = Map::new();
+        if let Some(last) = names.last().filter(|_| more && max.is_some()) {
+            members.insert("NextToken".to_owned(), URL_SAFE_NO_PAD.encode(last).into());
+        }
         let urls = names.iter().map(|name| self.url_of(vhost, name));
-        Ok((urls.collect(), next))
+        Ok((urls.collect(), members))
     }
 
     pub fn list(&self) -> ActionResult {
         let prefix = self.fields().text("QueueNamePrefix")?.unwrap_or_default();
-        let (urls, next) = self.page(&self.vhost, |queue| queue.name.starts_with(prefix))?;
-        let mut members = serde_json::Map::new();
+        let (urls, mut members) = self.page(&self.vhost, |queue| queue.name.starts_with(prefix))?;
         if !urls.is_empty() {
             members.insert("QueueUrls".to_owned(), json!(urls));
-        }
-        if let Some(next) = next {
-            members.insert("NextToken".to_owned(), json!(next));
         }
         Ok(Some(members))
     }
 
     pub fn list_sources(&self) -> ActionResult {
         let target = self.queue()?;
-        let (urls, next) = self.page(&target.vhost, |queue| sends_to(queue, &target))?;
-        let mut members = serde_json::Map::new();
+        let (urls, mut members) = self.page(&target.vhost, |queue| sends_to(queue, &target))?;
         members.insert("queueUrls".to_owned(), json!(urls));
-        if let Some(next) = next {
-            members.insert("NextToken".to_owned(), json!(next));
-        }
         Ok(Some(members))
     }
 }

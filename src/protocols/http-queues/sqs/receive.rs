@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::cell::LazyCell;
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,14 +13,12 @@ use super::send::fifo_id;
 use super::settings::{is_attribute, is_fifo};
 use super::{ActionResult, ITEM_BYTES, ResponseWriter, SqsCall};
 use crate::attributes::{self, Attribute, TRACE, string_header};
-use crate::messages::{DEFAULT_VISIBILITY_S, RECEIVED_BYTES_MAX, SENDER};
-use crate::settings::number_setting;
+use crate::messages::{SENDER, receive_request};
 use crate::{digest, xml};
 use leveret_amqp::FieldTable;
-use leveret_base::Millis;
+use leveret_core::ReceivedMessage;
 use leveret_core::deadline::allow_wait;
 use leveret_core::fifo::{DEDUPLICATION, GROUP, SEQUENCE};
-use leveret_core::{ReceiveRequest, ReceivedMessage};
 use leveret_topology::QueueRecord;
 
 /// The attribute that marks a body as base64, used when the body is not valid XML text.
@@ -74,19 +71,7 @@ impl SqsCall {
             system,
             attributes: fields.list("MessageAttributeNames")?,
         };
-        let milliseconds = |seconds: u64| seconds * 1000;
-        let visibility = visibility
-            .map(milliseconds)
-            .or_else(|| number_setting(&queue, "visibility-timeout"));
-        let wait = wait
-            .map(milliseconds)
-            .or_else(|| number_setting(&queue, "polling-wait"));
-        let options = ReceiveRequest {
-            count: u32::try_from(count).unwrap_or(1),
-            visibility: Some(Millis(visibility.unwrap_or(DEFAULT_VISIBILITY_S * 1000))),
-            wait: Duration::from_millis(wait.unwrap_or_default()),
-            bytes_max: RECEIVED_BYTES_MAX,
-        };
+        let options = receive_request(&queue, count, visibility, wait);
         let attempt = fifo_id(fields, "ReceiveRequestAttemptId")?.filter(|_| is_fifo(&queue));
         let attempt = attempt.map(str::to_owned);
         self.members = None;

@@ -85,7 +85,7 @@ impl ResponseWriter {
                 self.raw(&["]"]);
             }
             Self::Xml(_, action) => {
-                let (name, ..) = query::element_of(name, action);
+                let (name, _) = query::element_of(name, action);
                 for item in items {
                     self.raw(&["<", &name, ">"]);
                     write_item(self, item);

@@ -10,12 +10,13 @@ use super::error::{self, SqsError};
 use super::fields::Fields;
 use super::settings::{SIZE_BYTES, is_fifo};
 use super::{ActionResult, BatchIds, ITEM_BYTES, ResponseWriter, SqsCall};
-use crate::attributes::{self, Attributes, TRACE};
-use crate::messages::SENDER;
+use crate::attributes::{self, TRACE};
+use crate::messages::{SENDER, add_delay, attributes_size};
 use crate::settings::{number_setting, text_setting};
 use crate::sigv4::sha256;
 use crate::{digest, xml};
-use leveret_amqp::{AMQPValue, FieldTable, LongString, PERSISTENT, Properties, RawProperties};
+use leveret_amqp::value::long_string;
+use leveret_amqp::{AMQPValue, FieldTable, PERSISTENT, Properties, RawProperties};
 use leveret_base::uuid::format_uuid;
 use leveret_base::{Clock, WallClock};
 use leveret_core::fifo::{DEDUPLICATION, FAIR, GROUP, SCOPE, SEQUENCE};
@@ -67,10 +68,6 @@ impl SendResult {
     }
 }
 
-fn text(value: &str) -> AMQPValue {
-    AMQPValue::LongString(LongString::from(value))
-}
-
 /// Returns the body, or an empty string if it is missing. The error is reported later, for that message alone.
 fn body_of(fields: Fields<'_>) -> &str {
     fields
@@ -105,6 +102,29 @@ fn missing_deduplication_id() -> SqsError {
     SqsError::new(error::VALUE, text)
 }
 
+/// Adds a FIFO message's headers, and returns its sequence number. Its deduplication ID is the client's, or else the digest of its body.
+fn add_fifo_headers(
+    queue: &QueueRecord,
+    fields: Fields<'_>,
+    body: &str,
+    headers: &mut FieldTable,
+) -> Result<String, SqsError> {
+    let deduplication_id = match fifo_id(fields, "MessageDeduplicationId")? {
+        Some(id) => id.to_owned(),
+        None => match queue.setting("content-based-deduplication") {
+            Some(AMQPValue::Boolean(true)) => content_deduplication_id(body),
+            _ => return Err(missing_deduplication_id()),
+        },
+    };
+    headers.insert(DEDUPLICATION.into(), long_string(&deduplication_id));
+    if let Some(scope) = text_setting(queue, "text.DeduplicationScope") {
+        headers.insert(SCOPE.into(), long_string(&scope));
+    }
+    let number = sequence_number();
+    headers.insert(SEQUENCE.into(), long_string(&number));
+    Ok(number)
+}
+
 impl SqsCall {
     fn destination<'a>(&self, queue: &'a QueueRecord) -> Destination<'a> {
         let size_max = number_setting(queue, "max-message-size").unwrap_or(SIZE_BYTES);
@@ -119,13 +139,13 @@ impl SqsCall {
     }
 
     fn properties(&self, mut headers: FieldTable) -> RawProperties {
-        headers.insert(SENDER.into(), text(self.user.name()));
+        headers.insert(SENDER.into(), long_string(self.user.name()));
         if let Some(trace) = self
             .trace
             .as_deref()
             .filter(|_| !headers.contains_key(TRACE))
         {
-            headers.insert(TRACE.into(), text(trace));
+            headers.insert(TRACE.into(), long_string(trace));
         }
         let properties = Properties {
             headers: Some(headers),
@@ -142,8 +162,7 @@ impl SqsCall {
         fields: Fields<'a>,
         digest: [u8; 16],
     ) -> Result<Outgoing<'a>, SqsError> {
-        let body = fields.text("MessageBody")?.filter(|body| !body.is_empty());
-        let body = body.ok_or_else(|| SqsError::missing("MessageBody"))?;
+        let body = fields.require("MessageBody")?;
         if !xml::is_valid_text(body) {
             let text = "Invalid characters found. Valid unicode characters are #x9 | #xA | #xD | #x20 to #xD7FF | #xE000 to #xFFFD | \
                         #x10000 to #x10FFFF";
@@ -158,7 +177,7 @@ impl SqsCall {
                 "Only AWSTraceHeader can be sent.",
             ));
         }
-        let (size, size_max) = (body.len() + size_of(&user_attributes), to.size_max);
+        let (size, size_max) = (body.len() + attributes_size(&user_attributes), to.size_max);
         if size as u64 > size_max {
             let text = format!(
                 "One or more parameters are invalid. Reason: Message must be shorter than {size_max} bytes."
@@ -168,7 +187,8 @@ impl SqsCall {
         let mut headers = FieldTable::default();
         attributes::add_to_headers(&mut headers, &user_attributes);
         if let Some(trace) = system.get(TRACE_ATTRIBUTE) {
-            headers.insert(TRACE.into(), text(&String::from_utf8_lossy(&trace.value)));
+            let trace = String::from_utf8_lossy(&trace.value);
+            headers.insert(TRACE.into(), long_string(&trace));
         }
         let mut result = SendResult {
             id: rand::random::<u128>().to_be_bytes(),
@@ -177,27 +197,28 @@ impl SqsCall {
             extra_fields: Vec::new(),
         };
         let delay = fields.number("DelaySeconds", 0..=900)?;
-        if let Some(group) = fifo_id(fields, "MessageGroupId")? {
-            headers.insert(GROUP.into(), text(group));
+        let group = fifo_id(fields, "MessageGroupId")?;
+        if let Some(group) = group {
+            headers.insert(GROUP.into(), long_string(group));
             if !to.fifo {
                 headers.insert(FAIR.into(), AMQPValue::Boolean(true));
             }
         }
         if to.fifo {
-            result.number = Some(self.add_fifo_headers(to.queue, fields, body, &mut headers)?);
+            if group.is_none() {
+                return Err(SqsError::missing("MessageGroupId"));
+            }
+            if let Some(delay) = delay.filter(|delay| *delay > 0) {
+                let reason = "The request include parameter that is not valid for this queue type.";
+                return Err(SqsError::value(&delay.to_string(), "DelaySeconds", reason));
+            }
+            result.number = Some(add_fifo_headers(to.queue, fields, body, &mut headers)?);
         } else if let Some(deduplication_id) = fifo_id(fields, "MessageDeduplicationId")? {
             // The ID is stored and returned, but only FIFO queues drop duplicates.
-            headers.insert(DEDUPLICATION.into(), text(deduplication_id));
+            headers.insert(DEDUPLICATION.into(), long_string(deduplication_id));
         }
         // A FIFO queue always uses its own delay.
-        let delay = delay.filter(|_| !to.fifo);
-        let delay = delay.map(|seconds| seconds * 1000);
-        let delay = delay.or(to.delay);
-        // A delay of 0 is sent only to override the queue's.
-        if let Some(delay) = delay.filter(|delay| *delay > 0 || to.delay > Some(0)) {
-            let delay = i64::try_from(delay).unwrap_or(i64::MAX);
-            headers.insert("x-delay".into(), AMQPValue::LongLongInt(delay));
-        }
+        add_delay(&mut headers, delay.filter(|_| !to.fifo), to.delay);
         for (name, attributes) in [
             ("MD5OfMessageAttributes", &user_attributes),
             ("MD5OfMessageSystemAttributes", &system),
@@ -219,48 +240,6 @@ impl SqsCall {
             size,
             result,
         })
-    }
-
-    /// Adds a FIFO message's headers, and returns its sequence number.
-    fn add_fifo_headers(
-        &self,
-        queue: &QueueRecord,
-        fields: Fields<'_>,
-        body: &str,
-        headers: &mut FieldTable,
-    ) -> Result<String, SqsError> {
-        if fifo_id(fields, "MessageGroupId")?.is_none() {
-            return Err(SqsError::missing("MessageGroupId"));
-        }
-        let delay = fields.number("DelaySeconds", 0..=900)?;
-        if let Some(delay) = delay.filter(|delay| *delay > 0) {
-            let reason = "The request include parameter that is not valid for this queue type.";
-            return Err(SqsError::value(&delay.to_string(), "DelaySeconds", reason));
-        }
-        let deduplication_id = self.resolve_deduplication_id(queue, fields, body)?;
-        headers.insert(DEDUPLICATION.into(), text(&deduplication_id));
-        if let Some(scope) = text_setting(queue, "text.DeduplicationScope") {
-            headers.insert(SCOPE.into(), text(&scope));
-        }
-        let number = sequence_number();
-        headers.insert(SEQUENCE.into(), text(&number));
-        Ok(number)
-    }
-
-    /// Returns a message's deduplication ID: the client's, or else the digest of its body.
-    fn resolve_deduplication_id(
-        &self,
-        queue: &QueueRecord,
-        fields: Fields<'_>,
-        body: &str,
-    ) -> Result<String, SqsError> {
-        if let Some(id) = fifo_id(fields, "MessageDeduplicationId")? {
-            return Ok(id.to_owned());
-        }
-        match queue.setting("content-based-deduplication") {
-            Some(AMQPValue::Boolean(true)) => Ok(content_deduplication_id(body)),
-            _ => Err(missing_deduplication_id()),
-        }
     }
 
     pub async fn send(self) -> ActionResult<ResponseWriter> {
@@ -378,13 +357,6 @@ async fn await_confirms(
 /// Returns the deduplication ID for content-based deduplication.
 pub fn content_deduplication_id(body: &str) -> String {
     sha256(body.as_bytes())
-}
-
-fn size_of(attributes: &Attributes) -> usize {
-    attributes
-        .iter()
-        .map(|(name, attribute)| name.len() + attribute.size())
-        .sum()
 }
 
 /// Returns a twenty-digit sequence number that increases with each message on this node. It is the time, with a counter in the low 20 bits.

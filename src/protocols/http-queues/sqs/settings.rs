@@ -10,11 +10,13 @@ use serde_json::{Value, json};
 use super::error::{self, SqsError};
 use super::names::FIFO;
 use super::policy;
+use super::tags::Tags;
 use super::{ActionResult, SqsCall, respond_with};
 use crate::messages::DEFAULT_VISIBILITY_S;
 use crate::settings::{
     REGION, number_setting, parse_switch, put_setting, text_setting, text_value,
 };
+use leveret_amqp::value::table;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_topology::QueueRecord;
 
@@ -97,14 +99,8 @@ static ATTRIBUTES: [(&str, AttributeRule); 22] = [
 
 /// Returns the default settings of a queue that is created in `region`.
 pub fn defaults(region: &str) -> FieldTable {
-    let mut settings = FieldTable::default();
-    put_setting(&mut settings, REGION, text_value(region));
-    put_setting(
-        &mut settings,
-        "retention",
-        AMQPValue::LongLongInt(RETENTION_S as i64 * 1000),
-    );
-    settings
+    let retention = AMQPValue::LongLongInt(RETENTION_S as i64 * 1000);
+    table([(REGION, text_value(region)), ("retention", retention)])
 }
 
 pub fn is_fifo(queue: &QueueRecord) -> bool {
@@ -169,42 +165,26 @@ impl SqsCall {
                 .options
                 .check_protection(name, value)
                 .map_err(refusal)?;
+            let flag = || parse_switch(value).ok_or_else(|| invalid(name));
+            let text_name = || format!("{TEXT_PREFIX}{name}");
+            let mut put =
+                |setting: &str, value: AMQPValue| put_setting(&mut settings, setting, value);
             match rule(name)? {
                 AttributeRule::Seconds(setting, range, _) => {
-                    put_setting(
-                        &mut settings,
-                        setting,
-                        AMQPValue::LongLongInt(within(range)? * 1000),
-                    );
+                    put(setting, AMQPValue::LongLongInt(within(range)? * 1000))
                 }
                 AttributeRule::Bytes(setting, range, _) => {
-                    put_setting(
-                        &mut settings,
-                        setting,
-                        AMQPValue::LongLongInt(within(range)?),
-                    );
+                    put(setting, AMQPValue::LongLongInt(within(range)?))
                 }
                 AttributeRule::Flag(_) | AttributeRule::OneOf(_) if !fifo => {
                     return Err(unknown(name));
                 }
-                AttributeRule::Flag(setting) => {
-                    let flag = parse_switch(value).ok_or_else(|| invalid(name))?;
-                    put_setting(&mut settings, setting, AMQPValue::Boolean(flag));
-                }
+                AttributeRule::Flag(setting) => put(setting, AMQPValue::Boolean(flag()?)),
                 AttributeRule::OneOf(words) if !words.contains(value) => return Err(invalid(name)),
-                AttributeRule::OneOf(_) | AttributeRule::StoredOnly => put_setting(
-                    &mut settings,
-                    &format!("{TEXT_PREFIX}{name}"),
-                    text_value(value),
-                ),
-                AttributeRule::StoredFlag => {
-                    let flag = parse_switch(value).ok_or_else(|| invalid(name))?;
-                    put_setting(
-                        &mut settings,
-                        &format!("{TEXT_PREFIX}{name}"),
-                        text_value(&flag.to_string()),
-                    );
+                AttributeRule::OneOf(_) | AttributeRule::StoredOnly => {
+                    put(&text_name(), text_value(value))
                 }
+                AttributeRule::StoredFlag => put(&text_name(), text_value(&flag()?.to_string())),
                 AttributeRule::Fifo if parse_switch(value) == Some(fifo) => {}
                 AttributeRule::Fifo => return Err(invalid(name)),
                 AttributeRule::Redrive => {
@@ -212,11 +192,7 @@ impl SqsCall {
                 }
                 AttributeRule::RedriveAllow => {
                     policy::check_redrive_allow_policy(value)?;
-                    put_setting(
-                        &mut settings,
-                        &format!("{TEXT_PREFIX}{name}"),
-                        text_value(value),
-                    );
+                    put(&text_name(), text_value(value));
                 }
                 AttributeRule::ReadOnly => return Err(unknown(name)),
             }
@@ -300,11 +276,7 @@ impl SqsCall {
         }
         let location = (&*queue.vhost, queue.name.as_str());
         let settings = self.settings(location, is_fifo(&queue), &attributes)?;
-        let direct = self.direct(&queue.vhost);
-        direct
-            .update_queue_settings(&queue.name, settings, Default::default())
-            .await?;
-        Ok(None)
+        self.update_queue(&queue, settings, Tags::new()).await
     }
 
     pub async fn get_attributes(&self) -> ActionResult {

@@ -21,11 +21,11 @@ const VISIBILITY_MAX_S: u64 = 43_200;
 type SettleRequest<'a> = Result<(&'a str, Outcome), SqsError>;
 type SettleResult = Result<(), SqsError>;
 
-fn parse_delete(fields: Fields<'_>) -> SettleRequest<'_> {
+pub fn parse_delete(fields: Fields<'_>) -> SettleRequest<'_> {
     Ok((fields.require("ReceiptHandle")?, Outcome::Delete))
 }
 
-fn parse_visibility_change(fields: Fields<'_>) -> SettleRequest<'_> {
+pub fn parse_visibility_change(fields: Fields<'_>) -> SettleRequest<'_> {
     let handle = fields.require("ReceiptHandle")?;
     let seconds = fields.number("VisibilityTimeout", 0..=VISIBILITY_MAX_S)?;
     let outcome = match seconds.ok_or_else(|| SqsError::missing("VisibilityTimeout"))? {
@@ -118,8 +118,11 @@ impl SqsCall {
         }
     }
 
-    async fn settle_one(&self, request: SettleRequest<'_>) -> ActionResult<ResponseWriter> {
-        let (queue, request) = (self.queue()?, request?);
+    pub async fn settle_one(
+        &self,
+        read: fn(Fields<'_>) -> SettleRequest<'_>,
+    ) -> ActionResult<ResponseWriter> {
+        let (queue, request) = (self.queue()?, read(self.fields())?);
         let settled = self.settle(&queue, vec![Ok(request)]).await;
         let settled = settled.into_iter().collect::<SettleResult>();
         // With a single handle, the error does not need to quote it.
@@ -130,7 +133,7 @@ impl SqsCall {
         settled.map(|()| None).map_err(without_handle)
     }
 
-    async fn settle_batch(
+    pub async fn settle_batch(
         self,
         read: fn(Fields<'_>) -> SettleRequest<'_>,
     ) -> ActionResult<ResponseWriter> {
@@ -144,23 +147,6 @@ impl SqsCall {
         drop(entries);
         drop(self);
         Ok(Some(ids.write_results(&settled.await, |(), _| {})))
-    }
-
-    pub async fn delete_message(&self) -> ActionResult<ResponseWriter> {
-        self.settle_one(parse_delete(self.fields())).await
-    }
-
-    pub async fn delete_messages(self) -> ActionResult<ResponseWriter> {
-        self.settle_batch(parse_delete).await
-    }
-
-    pub async fn change_visibility(&self) -> ActionResult<ResponseWriter> {
-        self.settle_one(parse_visibility_change(self.fields()))
-            .await
-    }
-
-    pub async fn change_visibilities(self) -> ActionResult<ResponseWriter> {
-        self.settle_batch(parse_visibility_change).await
     }
 }
 

@@ -7,7 +7,6 @@ use serde_json::{Map, Value, json};
 use super::error::{self, SqsError};
 use super::{ActionResult, SqsCall, respond_with};
 use leveret_amqp::FieldTable;
-use leveret_topology::QueueRecord;
 
 const TAGS_MAX: usize = 50;
 const KEY_MAX: usize = 128;
@@ -40,14 +39,6 @@ fn invalid_key() -> SqsError {
 }
 
 impl SqsCall {
-    async fn update_tags(&self, queue: &QueueRecord, tags: Tags) -> ActionResult {
-        let direct = self.direct(&queue.vhost);
-        direct
-            .update_queue_settings(&queue.name, FieldTable::default(), tags)
-            .await?;
-        Ok(None)
-    }
-
     pub async fn tag(&self) -> ActionResult {
         let (queue, pairs) = (self.queue()?, self.fields().map("Tags")?);
         if pairs.is_empty() {
@@ -61,7 +52,7 @@ impl SqsCall {
             let text = format!("Too many tags added for queue {}.", queue.name);
             return Err(SqsError::new(error::VALUE, text));
         }
-        self.update_tags(&queue, tags).await
+        self.update_queue(&queue, FieldTable::default(), tags).await
     }
 
     pub async fn untag(&self) -> ActionResult {
@@ -69,8 +60,8 @@ impl SqsCall {
         if keys.is_empty() {
             return Err(invalid_key());
         }
-        self.update_tags(&queue, keys.into_iter().map(|key| (key, None)).collect())
-            .await
+        let tags = keys.into_iter().map(|key| (key, None)).collect();
+        self.update_queue(&queue, FieldTable::default(), tags).await
     }
 
     pub fn list_tags(&self) -> ActionResult {
