@@ -12,7 +12,6 @@ use leveret_amqp10_codec::frame::{IncomingFrame, put_frame};
 use leveret_amqp10_codec::message::MessageOverrides;
 use leveret_amqp10_codec::types::Value::{self, Null, UByte, UInt};
 use leveret_amqp10_codec::types::descriptor;
-use leveret_base::ConsumerId;
 use leveret_client::{ChannelAnswer, ChannelRequest};
 use leveret_core::{Broker, Publication};
 
@@ -42,7 +41,6 @@ pub(super) struct Amqp10Endpoint {
     is_source: bool,
     receiver: ReceivingLink,
     sender: SendingLink,
-    consumers_started: u64,
     is_closing: bool,
 }
 
@@ -93,7 +91,6 @@ impl Amqp10Endpoint {
             is_source,
             receiver,
             sender,
-            consumers_started: 0,
             is_closing: false,
         })
     }
@@ -110,18 +107,10 @@ impl Amqp10Endpoint {
             }
             ChannelRequest::Consume(consume) => {
                 self.receiver.start(consume.prefetch);
-                self.consumers_started += 1;
-                let consumer = ConsumerId(self.consumers_started);
-                self.inbox.consumers.push((consumer, consume.tag.clone()));
-                Ok(ChannelAnswer::Consuming {
-                    consumer,
-                    tag: consume.tag,
-                    no_ack: false,
-                    token: None,
-                })
+                Ok(self.inbox.add_consumer(consume.tag))
             }
             ChannelRequest::Cancel { consumer } => {
-                if consumer.0 == self.consumers_started {
+                if consumer.0 == self.inbox.consumers_started {
                     self.receiver.stop(&mut self.session);
                 }
                 Ok(ChannelAnswer::Done)
@@ -208,7 +197,7 @@ impl Amqp10Endpoint {
                     .unwrap_or(0);
                 self.inbox.add_answer(Ok(ChannelAnswer::Done));
             }
-            descriptor::TRANSFER if self.consumers_started > 0 => {
+            descriptor::TRANSFER if self.inbox.consumers_started > 0 => {
                 if let Some(delivery) = self.receiver.on_transfer(frame)? {
                     self.inbox.add_delivery(delivery);
                 }

@@ -76,6 +76,8 @@ pub(super) struct Inbox {
     pub answers: VecDeque<Result<ChannelAnswer, EndpointError>>,
     /// The active consumers and their tags. There are two while one replaces the other.
     pub consumers: Vec<(ConsumerId, String)>,
+    /// The number of calls of [`Self::add_consumer`], which is the ID of the last consumer.
+    pub consumers_started: u64,
     /// `None` without publisher confirms.
     pub confirms: Option<Confirms>,
     /// Whether the broker blocks publishes.
@@ -120,6 +122,19 @@ impl Inbox {
             BUFFERED_BYTES_MAX.get()
         };
         self.is_calling || self.buffered_bytes < limit
+    }
+
+    /// Gives a new consumer at another broker an ID, and returns the answer to its request.
+    pub fn add_consumer(&mut self, tag: String) -> ChannelAnswer {
+        self.consumers_started += 1;
+        let consumer = ConsumerId(self.consumers_started);
+        self.consumers.push((consumer, tag.clone()));
+        ChannelAnswer::Consuming {
+            consumer,
+            tag,
+            no_ack: false,
+            token: None,
+        }
     }
 
     pub fn has_consumer(&self, consumer: ConsumerId) -> bool {

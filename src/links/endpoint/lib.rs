@@ -21,6 +21,7 @@ mod stream;
 mod uri;
 mod worker;
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Waker};
@@ -28,7 +29,9 @@ use std::time::Duration;
 
 use leveret_amqp::FieldTable;
 use leveret_base::ConsumerId;
-use leveret_client::{ChannelAnswer, ChannelRequest, ConsumeRequest, QueueDeclaration};
+use leveret_client::{
+    BindingRequest, ChannelAnswer, ChannelRequest, ConsumeRequest, QueueDeclaration,
+};
 use leveret_core::Broker;
 
 pub use amqp10::Terminus;
@@ -193,7 +196,7 @@ impl Endpoint {
     fn step(&mut self) {
         match &mut self.transport {
             Transport::Local(local) => local.step(),
-            Transport::Remote(remote) => remote.step(),
+            Transport::Remote(remote) => _ = remote.poll(&mut Context::from_waker(Waker::noop())),
             Transport::Amqp10(link) => _ = link.poll(&mut Context::from_waker(Waker::noop())),
         }
     }
@@ -202,8 +205,8 @@ impl Endpoint {
     async fn ready(&mut self) {
         match &mut self.transport {
             Transport::Local(local) => local.ready().await,
-            Transport::Remote(remote) => remote.ready().await,
-            Transport::Amqp10(link) => std::future::poll_fn(|cx| link.poll(cx)).await,
+            Transport::Remote(remote) => poll_fn(|cx| remote.poll(cx)).await,
+            Transport::Amqp10(link) => poll_fn(|cx| link.poll(cx)).await,
         }
     }
 
@@ -470,7 +473,7 @@ impl Endpoint {
     fn has_unsent(&self) -> bool {
         match &self.transport {
             Transport::Local(local) => local.has_unsent(),
-            Transport::Remote(remote) => remote.has_unsent(),
+            Transport::Remote(remote) => remote.has_unsent,
             Transport::Amqp10(link) => link.has_unsent,
         }
     }
@@ -512,4 +515,15 @@ pub fn passive_declaration(queue: &str) -> QueueDeclaration {
         passive: true,
         ..declaration(queue)
     }
+}
+
+/// Returns the request that binds a queue to an exchange, without arguments.
+#[must_use]
+pub fn bind_queue(queue: &str, exchange: &str, routing_key: &str) -> ChannelRequest {
+    ChannelRequest::BindQueue(BindingRequest {
+        source: exchange.to_owned(),
+        destination: queue.to_owned(),
+        routing_key: routing_key.to_owned(),
+        arguments: FieldTable::default(),
+    })
 }

@@ -19,7 +19,7 @@ pub struct Delivery {
 }
 
 /// A message for the destination.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Outgoing {
     /// The message.
     pub message: Publication,

@@ -82,14 +82,6 @@ struct Unconfirmed {
     copy: Option<Box<Outgoing>>,
 }
 
-fn copy_of(outgoing: &Outgoing) -> Outgoing {
-    Outgoing {
-        message: outgoing.message.clone(),
-        mandatory: outgoing.mandatory,
-        link: outgoing.link.clone(),
-    }
-}
-
 /// A source and a destination, with the messages in flight between them.
 pub struct Relay {
     /// The source.
@@ -273,7 +265,7 @@ impl Relay {
                     if self.ack_mode == AckMode::NoAck {
                         self.from.settle(Settle::Ack(tag));
                     }
-                    let copy = needs_copy.then(|| Box::new(copy_of(&message)));
+                    let copy = needs_copy.then(|| Box::new(message.clone()));
                     self.in_flight.push_back(Unconfirmed { tag, copy });
                     messages.push(message);
                 }
@@ -315,7 +307,7 @@ impl Relay {
             .refused
             .range(..count)
             .filter_map(|one| one.copy.as_deref());
-        self.to.publish(copies.map(copy_of));
+        self.to.publish(copies.cloned());
         self.in_flight.extend(self.refused.drain(..count));
     }
 

@@ -9,9 +9,8 @@ mod shared;
 mod socket;
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, connection};
 use bytes::{Bytes, BytesMut};
@@ -19,7 +18,7 @@ use bytes::{Bytes, BytesMut};
 use leveret_amqp::oversized::{fits_frame, omit_largest_headers};
 use leveret_amqp::value::as_text;
 use leveret_amqp::{AMQPValue, DeliverMethod, Frame, Method, RawProperties, encode};
-use leveret_base::{ChannelId, ConsumerId};
+use leveret_base::ChannelId;
 use leveret_client::{ChannelAnswer, ChannelRequest};
 use leveret_core::Broker;
 use leveret_core::Publication;
@@ -111,11 +110,10 @@ pub(super) struct RemoteEndpoint {
     channel: ChannelId,
     pending: VecDeque<PendingRequest>,
     has_request_channel: bool,
-    consumers_started: u64,
     partial: Option<PartialMessage>,
     /// The number, exchange and routing key of each unconfirmed mandatory publish.
     mandatory: VecDeque<(u64, Bytes, Bytes)>,
-    has_unsent: bool,
+    pub has_unsent: bool,
 }
 
 fn refusal(code: u16, text: &str) -> EndpointError {
@@ -135,11 +133,11 @@ impl RemoteEndpoint {
         node: &Broker,
         connection: &SharedConnection,
     ) -> Result<Self, EndpointError> {
-        let (channel, negotiated, blocked) = connection.reserve_channel(node).await?;
-        let body_frames = channel.body_frames.clone();
-        let mut endpoint = Self::new(channel.id, Wire::Shared(channel), negotiated);
-        endpoint.inbox.body_frames = Some(body_frames);
-        (endpoint.inbox.blocked, endpoint.single_channel) = (blocked, true);
+        let open = connection.connect(node).await?;
+        let channel = open.reserve_channel().await?;
+        let mut endpoint = Self::new(channel.id, Wire::Shared(channel), open.negotiated);
+        endpoint.inbox.body_frames = Some(open.body_frames);
+        (endpoint.inbox.blocked, endpoint.single_channel) = (open.blocked, true);
         Ok(endpoint)
     }
 
@@ -154,7 +152,6 @@ impl RemoteEndpoint {
             follows_deliveries: false,
             pending: VecDeque::new(),
             has_request_channel: false,
-            consumers_started: 0,
             partial: None,
             mandatory: VecDeque::new(),
             has_unsent: false,
@@ -165,21 +162,18 @@ impl RemoteEndpoint {
         self.negotiated.frame_max
     }
 
+    fn server_property(&self, name: &str) -> Option<&AMQPValue> {
+        self.negotiated.server_properties.inner().get(name)
+    }
+
     pub fn cluster_name(&self) -> &str {
-        self.negotiated
-            .server_properties
-            .inner()
-            .get("cluster_name")
-            .and_then(as_text)
-            .unwrap_or("unknown")
+        let name = self.server_property("cluster_name");
+        name.and_then(as_text).unwrap_or("unknown")
     }
 
     pub fn has_capability(&self, name: &str) -> bool {
         let capabilities = self
-            .negotiated
-            .server_properties
-            .inner()
-            .get("capabilities")
+            .server_property("capabilities")
             .and_then(AMQPValue::as_field_table);
         capabilities.is_some_and(|all| all.inner().get(name) == Some(&AMQPValue::Boolean(true)))
     }
@@ -319,50 +313,26 @@ impl RemoteEndpoint {
         }
     }
 
-    pub fn has_unsent(&self) -> bool {
-        self.has_unsent
-    }
-
-    pub fn step(&mut self) {
-        self.poll(&mut Context::from_waker(Waker::noop()));
-    }
-
-    pub async fn ready(&mut self) {
-        poll_fn(|cx| {
-            if self.poll(cx) {
-                Poll::Ready(())
-            } else {
-                Poll::Pending
-            }
-        })
-        .await;
-    }
-
-    /// Writes and reads as much as possible. Returns whether anything has changed.
-    fn poll(&mut self, cx: &mut Context<'_>) -> bool {
+    /// Writes and reads as much as possible. Completes if anything has changed.
+    pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.inbox.failure.is_some() {
-            return true;
+            return Poll::Ready(());
         }
         let mut has_changed = self.transfer(cx).unwrap_or_else(|error| {
             self.inbox.fail(error);
             true
         });
-        while self
-            .pending
-            .front()
-            .is_some_and(|request| request.answer.is_some())
-        {
-            if let Some(PendingRequest {
-                is_reported: true,
-                answer: Some(answer),
-                ..
-            }) = self.pending.pop_front()
-            {
+        while let Some(request) = self.pending.pop_front_if(|one| one.answer.is_some()) {
+            if let Some(answer) = request.answer.filter(|_| request.is_reported) {
                 self.inbox.add_answer(answer);
                 has_changed = true;
             }
         }
-        has_changed
+        if has_changed {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     }
 
     fn transfer(&mut self, cx: &mut Context<'_>) -> Result<bool, EndpointError> {
@@ -466,18 +436,12 @@ impl RemoteEndpoint {
     ) -> Result<(), EndpointError> {
         let answer = match method {
             AMQPClass::Connection(connection::AMQPMethod::Close(close)) => {
-                self.wire.send(
-                    CONNECTION,
-                    &AMQPClass::Connection(connection::AMQPMethod::CloseOk(connection::CloseOk {})),
-                );
+                self.wire.send(CONNECTION, &methods::close_ok());
                 self.wire.mark_closed();
                 return Err(refusal(close.reply_code, close.reply_text.as_str()));
             }
             AMQPClass::Channel(channel::AMQPMethod::Close(close)) => {
-                self.wire.send(
-                    channel,
-                    &AMQPClass::Channel(channel::AMQPMethod::CloseOk(channel::CloseOk {})),
-                );
+                self.wire.send(channel, &methods::channel_close_ok());
                 return self.on_channel_error(
                     channel,
                     refusal(close.reply_code, close.reply_text.as_str()),
@@ -515,18 +479,7 @@ impl RemoteEndpoint {
                 return Ok(());
             }
             AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(ok)) => {
-                self.consumers_started += 1;
-                let (consumer, tag) = (
-                    ConsumerId(self.consumers_started),
-                    ok.consumer_tag.to_string(),
-                );
-                self.inbox.consumers.push((consumer, tag.clone()));
-                ChannelAnswer::Consuming {
-                    consumer,
-                    tag,
-                    no_ack: false,
-                    token: None,
-                }
+                self.inbox.add_consumer(ok.consumer_tag.to_string())
             }
             AMQPClass::Connection(connection::AMQPMethod::CloseOk(_)) => {
                 self.wire.mark_closed();

@@ -10,8 +10,8 @@ use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_client::{BindingRequest, ChannelRequest, ExchangeDeclaration, QueueDeclaration};
 use leveret_endpoint::{
-    BrokerUri, DeclaredQueue, Disposition, Endpoint, EndpointError, Relay, RelayEvent, declaration,
-    passive_declaration,
+    BrokerUri, DeclaredQueue, Disposition, Endpoint, EndpointError, Relay, RelayEvent, bind_queue,
+    declaration, passive_declaration,
 };
 use leveret_topology::HopLimit;
 
@@ -120,16 +120,14 @@ impl ExchangeLink {
                 .topology()
                 .read(|topology| topology.exchange(&key.vhost, &key.name).cloned());
             let local = local.ok_or(EndpointError::Other("the local exchange no longer exists"))?;
-            let like_local = internal_exchange(
-                key.upstream_name.clone(),
-                local.kind.name(),
-                local.arguments,
-            );
             let like_local = ExchangeDeclaration {
+                exchange: key.upstream_name.clone(),
+                kind: local.kind.name().to_owned(),
+                passive: false,
                 durable: local.durable,
                 auto_delete: local.auto_delete,
                 internal: false,
-                ..like_local
+                arguments: local.arguments,
             };
             upstream
                 .call(ChannelRequest::DeclareExchange(like_local))
@@ -245,13 +243,7 @@ impl ExchangeLink {
         let key = &worker.definition.key;
         (self.suffix, self.bound) = (suffix, UpstreamBindings::new());
         self.propagation.exchange = format!("{}:{} {suffix}", key.vhost, key.name);
-        let (source, destination) = (self.exchange(), self.queue.clone());
-        let to_queue = ChannelRequest::BindQueue(BindingRequest {
-            source,
-            destination,
-            routing_key: String::new(),
-            arguments: FieldTable::default(),
-        });
+        let to_queue = bind_queue(&self.queue, &self.exchange(), "");
         // The check at the end reports an error of bindings that were sent with no-wait.
         let requests = [
             vec![to_queue],

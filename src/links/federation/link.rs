@@ -116,19 +116,13 @@ impl LinkDefinition {
 /// Returns the valid upstreams that a policy's definition selects.
 #[must_use]
 pub fn upstreams_of(topology: &Topology, vhost: &str, definition: &FieldTable) -> Vec<Upstream> {
+    let parameters = topology.parameter_table();
     let named = |name: &str| {
-        Upstream::parse(
-            vhost,
-            name,
-            topology
-                .parameter_table()
-                .parameter(UPSTREAMS, vhost, name)?,
-        )
-        .ok()
+        let value = parameters.parameter(UPSTREAMS, vhost, name)?;
+        Upstream::parse(vhost, name, value).ok()
     };
     let all = || {
-        topology
-            .parameter_table()
+        parameters
             .parameters_with_prefix(UPSTREAMS, vhost, "")
             .map(|(name, _)| name)
     };
@@ -136,8 +130,7 @@ pub fn upstreams_of(topology: &Topology, vhost: &str, definition: &FieldTable) -
         [Some(name), ..] => named(name).into_iter().collect(),
         [_, Some("all"), _] => all().filter_map(named).collect(),
         [_, Some(set), _] => {
-            let members = topology
-                .parameter_table()
+            let members = parameters
                 .parameter(UPSTREAM_SETS, vhost, set)
                 .and_then(|value| set_members(set, value).ok());
             let members = members.into_iter().flatten();

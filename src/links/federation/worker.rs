@@ -141,13 +141,8 @@ impl LinkWorker {
     }
 
     pub async fn connect(&self, uri: &BrokerUri) -> Result<Endpoint, EndpointError> {
-        Endpoint::connect(
-            &self.node,
-            "upstream",
-            uri,
-            &self.definition.connection_name(),
-        )
-        .await
+        let name = self.definition.connection_name();
+        Endpoint::connect(&self.node, "upstream", uri, &name).await
     }
 
     async fn open(&self, uri: &BrokerUri) -> Result<(Relay, OpenLink), EndpointError> {
@@ -163,14 +158,9 @@ impl LinkWorker {
             }
         };
         let local = BrokerUri::local(&definition.key.vhost);
-        let to = from
-            .serve_during(Endpoint::connect(
-                &self.node,
-                "downstream",
-                &local,
-                &definition.connection_name(),
-            ))
-            .await?;
+        let name = definition.connection_name();
+        let connect = Endpoint::connect(&self.node, "downstream", &local, &name);
+        let to = from.serve_during(connect).await?;
         self.set_state(LinkState::Running);
         Ok((Relay::new(from, to, definition.upstream.ack_mode), link))
     }

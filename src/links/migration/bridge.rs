@@ -17,13 +17,13 @@ use tokio_util::sync::CancellationToken;
 
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
-use leveret_client::{BindingRequest, ChannelRequest, ExchangeDeclaration};
+use leveret_client::{ChannelRequest, ExchangeDeclaration};
 use leveret_core::{
     Broker, DirectClient, IGNORE_LIMITS_ARGUMENT, Overflow, QueueDemand, SEQUENCE_HEADER_ARGUMENT,
 };
 use leveret_endpoint::{
     AckMode, BrokerUri, DeclaredQueue, Delivery, Disposition, Endpoint, EndpointError, Link, Relay,
-    RelayEvent, Settled, SharedConnection, passive_declaration, run_link,
+    RelayEvent, Settled, SharedConnection, bind_queue, passive_declaration, run_link,
 };
 
 pub(crate) use self::handle::{BridgeHandle, BridgeProgress};
@@ -217,25 +217,18 @@ impl Bridge {
         let mut from = self.open_end("source", from).await?;
         let mut to = from.serve_during(self.open_end("destination", to)).await?;
         if matches!(self.plan.direction, Direction::Back(_)) {
-            let (exchange, arguments) = (self.return_exchange.clone(), FieldTable::default());
-            let binding = BindingRequest {
-                source: exchange.clone(),
-                destination: queue.clone(),
-                routing_key: String::new(),
-                arguments: arguments.clone(),
-            };
             let declaration = ExchangeDeclaration {
-                exchange,
+                exchange: self.return_exchange.clone(),
                 kind: "fanout".to_owned(),
                 passive: false,
                 durable: true,
                 auto_delete: true,
                 internal: false,
-                arguments,
+                arguments: FieldTable::default(),
             };
             from.serve_during(to.call_all([
                 ChannelRequest::DeclareExchange(declaration),
-                ChannelRequest::BindQueue(binding),
+                bind_queue(queue, &self.return_exchange, ""),
             ]))
             .await?;
         }

@@ -13,13 +13,16 @@ use super::results::{FinishedShovel, ShovelResults};
 use super::status::{DeclaredQueues, ShovelProgress, ShovelState, ShovelStatus};
 use super::transfer::{ShovelTransfer, TransferEnd};
 use super::{COMPONENT, ShovelOrigin, shovel_type};
+use leveret_amqp::value::table;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_base::{BrokerError, Clock, WallClock};
-use leveret_client::{BindingRequest, ChannelRequest, QueueDeclaration};
+use leveret_client::{ChannelRequest, QueueDeclaration};
 use leveret_core::{Broker, BrokerEvent, DirectClient};
 use leveret_endpoint::BrokerUri;
 use leveret_endpoint::EndpointError;
-use leveret_endpoint::{BlockedProbe, Endpoint, Link, Relay, Terminus, declaration, run_link};
+use leveret_endpoint::{
+    BlockedProbe, Endpoint, Link, Relay, Terminus, bind_queue, declaration, run_link,
+};
 use leveret_topology::{SettingsCommand, TopologyCommand};
 
 const DELETE_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -171,18 +174,14 @@ impl ShovelWorker {
 
     /// Records the shovel's result. `forwarded_earlier` counts the messages forwarded before its last failure.
     fn record_result(&self, completed: bool, forwarded_earlier: u64) {
-        let ShovelProgress {
-            forwarded,
-            examined: looked,
-            ..
-        } = self.status.current_progress();
+        let progress = self.status.current_progress();
         self.results.record(FinishedShovel {
             vhost: self.vhost.clone(),
             name: self.name.clone(),
             at: WallClock.now(),
             completed,
-            forwarded: forwarded_earlier + forwarded,
-            skipped: looked.saturating_sub(forwarded),
+            forwarded: forwarded_earlier + progress.forwarded,
+            skipped: progress.examined.saturating_sub(progress.forwarded),
         });
     }
 
@@ -367,11 +366,9 @@ impl ShovelWorker {
             ("dest-uri", destination.redacted.clone()),
         ];
         rows.extend(definition.fields());
-        let mut table = FieldTable::default();
-        for (key, value) in rows {
-            table.insert(key.into(), AMQPValue::LongString(value.into()));
-        }
-        Some(AMQPValue::FieldTable(table))
+        let entry =
+            |(key, value): (&'static str, String)| (key, AMQPValue::LongString(value.into()));
+        Some(AMQPValue::FieldTable(table(rows.into_iter().map(entry))))
     }
 }
 
@@ -445,13 +442,7 @@ async fn prepare_source(
                 ..declaration("")
             };
             let queue = source.declare_queue(exclusive).await?.name;
-            let binding = BindingRequest {
-                source: name.clone(),
-                destination: queue.clone(),
-                routing_key: key.clone(),
-                arguments: FieldTable::default(),
-            };
-            source.call(ChannelRequest::BindQueue(binding)).await?;
+            source.call(bind_queue(&queue, name, key)).await?;
             Ok((queue, Some(0)))
         }
         ShovelSource::Address(address) => Ok((address.clone(), Some(0))),

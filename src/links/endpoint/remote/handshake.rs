@@ -87,10 +87,7 @@ async fn open(
         response: response.into(),
         locale: "en_US".into(),
     };
-    socket.send(
-        CONNECTION,
-        &AMQPClass::Connection(AMQPMethod::StartOk(start_ok)),
-    );
+    send_method(socket, AMQPMethod::StartOk(start_ok));
     let AMQPMethod::Tune(tune) = next_method(socket).await? else {
         return Err(UNEXPECTED_ANSWER);
     };
@@ -105,16 +102,9 @@ async fn open(
         frame_max: tune_ok.frame_max,
         channel_max: lowest_limit([tune_ok.channel_max, u16::MAX]),
     };
-    socket.send(
-        CONNECTION,
-        &AMQPClass::Connection(AMQPMethod::TuneOk(tune_ok)),
-    );
-    socket.send(
-        CONNECTION,
-        &AMQPClass::Connection(AMQPMethod::Open(Open {
-            virtual_host: short(&uri.vhost)?,
-        })),
-    );
+    send_method(socket, AMQPMethod::TuneOk(tune_ok));
+    let virtual_host = short(&uri.vhost)?;
+    send_method(socket, AMQPMethod::Open(Open { virtual_host }));
     match next_method(socket).await? {
         AMQPMethod::OpenOk(_) => Ok(negotiated),
         _ => Err(UNEXPECTED_ANSWER),
@@ -128,6 +118,10 @@ fn lowest_limit<T: Copy + Default + Ord, const N: usize>(limits: [T; N]) -> T {
         .filter(|limit| *limit != T::default())
         .min()
         .unwrap_or_default()
+}
+
+fn send_method(socket: &mut Socket, method: AMQPMethod) {
+    socket.send(CONNECTION, &AMQPClass::Connection(method));
 }
 
 async fn next_method(socket: &mut Socket) -> Result<AMQPMethod, EndpointError> {

@@ -1,6 +1,6 @@
 //! Converts requests to AMQP 0-9-1 methods, and methods to answers.
 
-use amq_protocol::protocol::{AMQPClass, basic, connection, exchange, queue};
+use amq_protocol::protocol::{AMQPClass, basic, channel, connection, exchange, queue};
 
 use leveret_amqp::ShortString;
 use leveret_base::ConsumerId;
@@ -21,6 +21,14 @@ pub(super) fn close() -> AMQPClass {
         method_id: 0,
     };
     AMQPClass::Connection(connection::AMQPMethod::Close(close))
+}
+
+pub(super) fn close_ok() -> AMQPClass {
+    AMQPClass::Connection(connection::AMQPMethod::CloseOk(connection::CloseOk {}))
+}
+
+pub(super) fn channel_close_ok() -> AMQPClass {
+    AMQPClass::Channel(channel::AMQPMethod::CloseOk(channel::CloseOk {}))
 }
 
 /// Returns the method of a request. `consumers` has the tag of each consumer.

@@ -20,8 +20,8 @@ use leveret_base::ChannelId;
 use leveret_core::Broker;
 
 use super::handshake::{self, Negotiated};
-use super::refusal;
 use super::socket::{Incoming, Socket};
+use super::{methods, refusal};
 use crate::{BrokerUri, EndpointError};
 
 /// After a failure to connect, further endpoints get the same error for this long.
@@ -39,11 +39,13 @@ enum ChannelOrder {
 }
 
 #[derive(Clone)]
-struct OpenConnection {
+pub(super) struct OpenConnection {
     orders: mpsc::UnboundedSender<ChannelOrder>,
-    negotiated: Negotiated,
-    blocked: Arc<AtomicBool>,
-    body_frames: Arc<AtomicU64>,
+    pub negotiated: Negotiated,
+    /// Whether the broker blocks the connection.
+    pub blocked: Arc<AtomicBool>,
+    /// The number of body frames that all channels of the connection have received.
+    pub body_frames: Arc<AtomicU64>,
 }
 
 /// A connection that its first endpoint opens, and that the next one opens again after a failure. It closes when this value and all its
@@ -82,7 +84,7 @@ impl SharedConnection {
             .filter(|open| !open.orders.is_closed())
     }
 
-    async fn connect(&self, node: &Broker) -> Result<OpenConnection, EndpointError> {
+    pub(super) async fn connect(&self, node: &Broker) -> Result<OpenConnection, EndpointError> {
         let mut failure = self.failure.lock().await;
         if let Some(open) = self.open() {
             return Ok(open);
@@ -96,60 +98,45 @@ impl SharedConnection {
         let opened = handshake::connect(node, &self.uri, &self.name).await;
         let (socket, negotiated) =
             opened.inspect_err(|error| *failure = Some((Instant::now(), error.clone())))?;
-        let ((orders, received), blocked) = (mpsc::unbounded_channel(), Arc::default());
+        let (orders, received) = mpsc::unbounded_channel();
+        let open = OpenConnection {
+            orders,
+            negotiated,
+            blocked: Arc::default(),
+            body_frames: Arc::default(),
+        };
         let task = Multiplexer {
             socket,
             orders: received,
             channels: BTreeMap::new(),
-            channel_max: negotiated.channel_max,
+            channel_max: open.negotiated.channel_max,
             writers: Vec::new(),
-            blocked: Arc::clone(&blocked),
-            body_frames: Arc::default(),
+            blocked: Arc::clone(&open.blocked),
+            body_frames: Arc::clone(&open.body_frames),
         };
-        let body_frames = Arc::clone(&task.body_frames);
         node.supervisor.spawn("shared connection", task.run());
-        Ok(self
-            .current
-            .lock()
-            .insert(OpenConnection {
-                orders,
-                negotiated,
-                blocked,
-                body_frames,
-            })
-            .clone())
+        *self.current.lock() = Some(open.clone());
+        Ok(open)
     }
+}
 
-    /// Reserves a channel, which the caller must open. The flag says whether the broker blocks the connection.
-    pub(super) async fn reserve_channel(
-        &self,
-        node: &Broker,
-    ) -> Result<(SharedChannel, Negotiated, Arc<AtomicBool>), EndpointError> {
-        let OpenConnection {
-            orders,
-            negotiated,
-            blocked,
-            body_frames,
-        } = self.connect(node).await?;
+impl OpenConnection {
+    /// Reserves a channel, which the caller must open.
+    pub async fn reserve_channel(&self) -> Result<SharedChannel, EndpointError> {
         let ((sender, input), (reply, id)) = (mpsc::unbounded_channel(), oneshot::channel());
-        orders
+        self.orders
             .send(ChannelOrder::Reserve(sender, reply))
             .map_err(|_| CLOSED)?;
         let id = id
             .await
             .map_err(|_| EndpointError::Other("the connection has no free channel"))?;
-        Ok((
-            SharedChannel {
-                id,
-                output: BytesMut::new(),
-                orders,
-                input,
-                written: None,
-                body_frames,
-            },
-            negotiated,
-            blocked,
-        ))
+        Ok(SharedChannel {
+            id,
+            output: BytesMut::new(),
+            orders: self.orders.clone(),
+            input,
+            written: None,
+        })
     }
 }
 
@@ -157,8 +144,6 @@ impl SharedConnection {
 pub(super) struct SharedChannel {
     pub id: ChannelId,
     pub output: BytesMut,
-    /// The number of body frames that all channels of the connection have received.
-    pub body_frames: Arc<AtomicU64>,
     orders: mpsc::UnboundedSender<ChannelOrder>,
     input: mpsc::UnboundedReceiver<Input>,
     written: Option<oneshot::Receiver<()>>,
@@ -328,10 +313,7 @@ impl Multiplexer {
                     Ordering::Relaxed,
                 ),
                 (AMQPClass::Channel(channel::AMQPMethod::Close(_)), Some((stage, _))) => {
-                    self.socket.send(
-                        id,
-                        &AMQPClass::Channel(channel::AMQPMethod::CloseOk(channel::CloseOk {})),
-                    );
+                    self.socket.send(id, &methods::channel_close_ok());
                     // If both sides have closed the channel at once, the broker's answer is still to come.
                     if *stage == ChannelStage::Open {
                         *stage = ChannelStage::Closed;

@@ -3,7 +3,7 @@
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use amq_protocol::protocol::{AMQPClass, connection};
+use amq_protocol::protocol::AMQPClass;
 use bytes::BytesMut;
 
 use leveret_amqp::{DeliverMethod, Frame, FrameDecoder, encode};
@@ -68,10 +68,7 @@ impl Socket {
     }
 
     pub fn acknowledge_close(&mut self) {
-        self.send(
-            CONNECTION,
-            &AMQPClass::Connection(connection::AMQPMethod::CloseOk(connection::CloseOk {})),
-        );
+        self.send(CONNECTION, &methods::close_ok());
         self.mark_closed();
     }
 
