@@ -107,25 +107,17 @@ struct DefinitionParser<'a> {
 /// One line per problem.
 pub(super) fn read(name: &str, value: &AMQPValue) -> Result<ShovelDefinition, Vec<String>> {
     let empty = FieldTable::default();
-    let (table, mut errors) = match value {
-        AMQPValue::FieldTable(table) => (table, Vec::new()),
-        other => (
-            &empty,
-            vec![format!(
-                "{name} should be an object, actually was {}",
-                describe_value(other)
-            )],
-        ),
-    };
     let mut parser = DefinitionParser {
-        table,
+        table: value.as_field_table().unwrap_or(&empty),
         errors: Vec::new(),
     };
+    if value.as_field_table().is_none() {
+        parser.type_error(name, "an object", value);
+    }
     let read = parser.definition(name);
-    errors.extend(parser.errors);
-    match errors.is_empty() {
+    match parser.errors.is_empty() {
         true => Ok(read),
-        false => Err(errors),
+        false => Err(parser.errors),
     }
 }
 
@@ -156,8 +148,7 @@ impl DefinitionParser<'_> {
         let unknown: Vec<&str> = unknown.filter(|key| !known.contains(key)).collect();
         if !unknown.is_empty() {
             let unknown = unknown.join(", ");
-            self.errors
-                .push(format!("Unrecognised terms [{unknown}] in {name}"));
+            self.reject(format!("Unrecognised terms [{unknown}] in {name}"));
         }
         let destination_uris = self.uris("dest-uri", name);
         let source_uris = self.uris("src-uri", name);
@@ -172,12 +163,10 @@ impl DefinitionParser<'_> {
         };
         let delete_after = self.delete_after();
         if ack_mode == AckMode::NoAck && matches!(delete_after, DeleteAfter::Messages(_)) {
-            let text = "Cannot specify 'no-ack' and numerical 'delete-after'";
-            self.errors.push(text.to_owned());
+            self.reject("Cannot specify 'no-ack' and numerical 'delete-after'");
         }
         if protocols[0] == AMQP10 && delete_after == DeleteAfter::QueueLength {
-            self.errors
-                .push("Cannot specify 'queue-length' for an AMQP 1.0 source".to_owned());
+            self.reject("Cannot specify 'queue-length' for an AMQP 1.0 source");
         }
         let rewind_to = self.rewind_to();
         let filter = self.filter();
@@ -191,29 +180,22 @@ impl DefinitionParser<'_> {
         ];
         for (key, _) in extensions.into_iter().filter(|(_, present)| *present) {
             if ack_mode != AckMode::OnConfirm {
-                let text = format!("Cannot specify '{key}' without the ack-mode 'on-confirm'");
-                self.errors.push(text);
+                self.reject(format!(
+                    "Cannot specify '{key}' without the ack-mode 'on-confirm'"
+                ));
             }
             if key != "dest-original-queue" && !matches!(source, ShovelSource::Queue { .. }) {
-                let text = format!("Cannot specify '{key}' without 'src-queue'");
-                self.errors.push(text);
+                self.reject(format!("Cannot specify '{key}' without 'src-queue'"));
             }
         }
         let mut consumer_arguments = self.table_of("src-consumer-args");
-        let reads =
-            rewind_to.is_some() || consumer_arguments.inner().contains_key("x-stream-offset");
+        let reads = rewind_to.is_some() || consumer_arguments.contains_key("x-stream-offset");
         if filter.is_some() && !reads && delete_after == DeleteAfter::Never {
             // A shovel that never ends would hold the skipped messages forever, so no other consumer could get them.
-            let text = "Cannot specify 'filter' without 'src-delete-after'";
-            self.errors.push(text.to_owned());
+            self.reject("Cannot specify 'filter' without 'src-delete-after'");
         }
         let holds = filter.is_some() || destination == ShovelDestination::OriginalQueue;
-        if holds
-            && !reads
-            && !consumer_arguments
-                .inner()
-                .contains_key(VISIBILITY_TIMEOUT_ARGUMENT)
-        {
+        if holds && !reads && !consumer_arguments.contains_key(VISIBILITY_TIMEOUT_ARGUMENT) {
             let longest = i64::try_from(VISIBILITY_TIMEOUT_MS_MAX).unwrap_or(i64::MAX);
             consumer_arguments.insert(
                 VISIBILITY_TIMEOUT_ARGUMENT.into(),
@@ -265,16 +247,18 @@ impl DefinitionParser<'_> {
         self.table.inner().get(key)
     }
 
+    fn reject(&mut self, problem: impl Into<String>) {
+        self.errors.push(problem.into());
+    }
+
     fn type_error(&mut self, key: &str, expected: &str, value: &AMQPValue) {
         let actual = describe_value(value);
-        self.errors
-            .push(format!("{key} should be {expected}, actually was {actual}"));
+        self.reject(format!("{key} should be {expected}, actually was {actual}"));
     }
 
     fn address(&mut self, key: &str, name: &str) -> String {
         if self.get(key).is_none() {
-            let text = format!("Key \"{key}\" not found in {name}");
-            self.errors.push(text);
+            self.reject(format!("Key \"{key}\" not found in {name}"));
         }
         self.text(key).unwrap_or_default()
     }
@@ -285,14 +269,10 @@ impl DefinitionParser<'_> {
         let key = self.short_string("src-exchange-key").unwrap_or_default();
         let arguments = self.table_of("src-queue-args");
         match (queue, exchange) {
-            (Some(_), Some(_)) => self
-                .errors
-                .push("Cannot specify 'src-exchange' and 'src-queue'".to_owned()),
+            (Some(_), Some(_)) => self.reject("Cannot specify 'src-exchange' and 'src-queue'"),
             (Some(name), None) => return ShovelSource::Queue { name, arguments },
             (None, Some(name)) => return ShovelSource::Exchange { name, key },
-            (None, None) => self
-                .errors
-                .push("Must specify 'src-exchange' or 'src-queue'".to_owned()),
+            (None, None) => self.reject("Must specify 'src-exchange' or 'src-queue'"),
         }
         let name = String::new();
         ShovelSource::Exchange { name, key }
@@ -306,16 +286,13 @@ impl DefinitionParser<'_> {
         // The redrives that earlier releases have stored use the second name.
         if self.flag(&["dest-original-queue", "dest-home"]) {
             if queue.is_some() || exchange.is_some() || key.is_some() {
-                let text = "Cannot specify 'dest-original-queue' and another destination";
-                self.errors.push(text.to_owned());
+                self.reject("Cannot specify 'dest-original-queue' and another destination");
             }
             return ShovelDestination::OriginalQueue;
         }
         match (queue, exchange) {
             (Some(name), None) => return ShovelDestination::Queue { name, arguments },
-            (Some(_), Some(_)) => self
-                .errors
-                .push("Cannot specify 'dest-exchange' and 'dest-queue'".to_owned()),
+            (Some(_), Some(_)) => self.reject("Cannot specify 'dest-exchange' and 'dest-queue'"),
             (None, name) => return ShovelDestination::Exchange { name, key },
         }
         ShovelDestination::Exchange { name: None, key }
@@ -325,7 +302,7 @@ impl DefinitionParser<'_> {
     fn short_string(&mut self, key: &str) -> Option<String> {
         let text = self.text(key)?;
         if text.len() > 255 {
-            self.errors.push(format!("{key} is longer than 255 bytes"));
+            self.reject(format!("{key} is longer than 255 bytes"));
             return None;
         }
         Some(text)
@@ -380,8 +357,9 @@ impl DefinitionParser<'_> {
         let rate = self.number(&["rate"])?;
         let known = u32::try_from(rate).ok().filter(|rate| *rate > 0);
         if known.is_none() {
-            let text = format!("rate should be a number of messages a second, actually was {rate}");
-            self.errors.push(text);
+            self.reject(format!(
+                "rate should be a number of messages a second, actually was {rate}"
+            ));
         }
         known
     }
@@ -390,10 +368,9 @@ impl DefinitionParser<'_> {
     fn rewind_to(&mut self) -> Option<i64> {
         let to = self.number(&["src-rewind-to"])?;
         if to < 0 {
-            let text = format!(
+            self.reject(format!(
                 "src-rewind-to should be seconds ago or a Unix timestamp, actually was {to}"
-            );
-            self.errors.push(text);
+            ));
         }
         Some(to)
     }
@@ -425,8 +402,7 @@ impl DefinitionParser<'_> {
                     None => self.type_error("header of filter", "NAME=VALUE", value),
                 },
                 _ => {
-                    let text = format!("Unrecognised terms [{key}] in filter");
-                    self.errors.push(text);
+                    self.reject(format!("Unrecognised terms [{key}] in filter"));
                 }
             }
         }
@@ -449,18 +425,13 @@ impl DefinitionParser<'_> {
 
     fn table_of(&mut self, key: &'static str) -> FieldTable {
         match self.get(key).cloned() {
-            Some(AMQPValue::FieldTable(table)) => table,
+            Some(AMQPValue::FieldTable(table)) => return table,
             // Some exports write an empty JSON object as an empty array.
-            Some(AMQPValue::FieldArray(array)) if array.as_slice().is_empty() => {
-                FieldTable::default()
-            }
-            Some(other) => {
-                self.errors
-                    .push(format!("{key} not a list {}", describe_value(&other)));
-                FieldTable::default()
-            }
-            None => FieldTable::default(),
+            Some(AMQPValue::FieldArray(array)) if array.as_slice().is_empty() => {}
+            Some(other) => self.reject(format!("{key} not a list {}", describe_value(&other))),
+            None => {}
         }
+        FieldTable::default()
     }
 
     fn properties(&mut self) -> FieldTable {
@@ -474,9 +445,7 @@ impl DefinitionParser<'_> {
                 .iter()
                 .find(|(name, _)| *name == property.as_str());
             match (known, value) {
-                (None, _) => self
-                    .errors
-                    .push(format!("Unrecognised terms [{property}] in {key}")),
+                (None, _) => self.reject(format!("Unrecognised terms [{property}] in {key}")),
                 (Some((_, true)), value) if as_int(value).is_none() => {
                     self.type_error(property.as_str(), "a number", value);
                 }
@@ -497,7 +466,7 @@ impl DefinitionParser<'_> {
         ]
         .map(|key| self.table_of(key));
         MessageOverrides::new(&annotations, &properties, &application).unwrap_or_else(|name| {
-            self.errors.push(format!(
+            self.reject(format!(
                 "the destination's property {name} is unknown, or its value has the wrong type"
             ));
             MessageOverrides::default()
@@ -526,8 +495,7 @@ impl DefinitionParser<'_> {
     fn uris(&mut self, key: &str, name: &str) -> Vec<BrokerUri> {
         let texts = match self.get(key).cloned() {
             None => {
-                self.errors
-                    .push(format!("Key \"{key}\" not found in {name}"));
+                self.reject(format!("Key \"{key}\" not found in {name}"));
                 return Vec::new();
             }
             Some(AMQPValue::FieldArray(array)) => array.as_slice().to_vec(),
@@ -541,7 +509,7 @@ impl DefinitionParser<'_> {
             };
             match BrokerUri::parse(&String::from_utf8_lossy(text.as_bytes())) {
                 Ok(uri) => uris.push(uri),
-                Err(error) => self.errors.push(error.to_string()),
+                Err(error) => self.reject(error.to_string()),
             }
         }
         uris

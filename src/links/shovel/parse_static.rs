@@ -93,21 +93,11 @@ fn declaration(method: &str, fields: &ErlangTerm) -> Result<ChannelRequest, Stri
             "the field {name} of {method} is unknown, or has the wrong type"
         ));
     }
-    let text = |name: &str| {
-        fields
-            .inner()
-            .get(name)
-            .and_then(as_text)
-            .unwrap_or_default()
-            .to_owned()
-    };
-    let flag = |name: &str| fields.inner().get(name) == Some(&AMQPValue::Boolean(true));
-    let arguments = fields
-        .inner()
-        .get("arguments")
-        .and_then(AMQPValue::as_field_table)
-        .cloned()
-        .unwrap_or_default();
+    let get = |name: &str| fields.inner().get(name);
+    let text = |name: &str| get(name).and_then(as_text).unwrap_or_default().to_owned();
+    let flag = |name: &str| get(name) == Some(&AMQPValue::Boolean(true));
+    let arguments = get("arguments").and_then(AMQPValue::as_field_table);
+    let arguments = arguments.cloned().unwrap_or_default();
     let (passive, durable, auto_delete) = (flag("passive"), flag("durable"), flag("auto_delete"));
     let binding = |source, destination, arguments| BindingRequest {
         source: text(source),
