@@ -15,27 +15,21 @@ use leveret_topology::QueueRecord;
 
 use super::MigrationHost;
 use super::definitions::{self, SECTIONS, describe_row, is_paused};
-use super::source::{Source, SourceQueue, describe_client, rows, text};
+use super::source::{Source, SourceQueue, describe_client, rows, text, title_of};
 
 /// The number of objects that one warning names.
 const NAMES_MAX: usize = 10;
 
 /// Adds one line for all objects to which a finding applies.
 fn report(lines: &mut Vec<String>, finding: &str, names: impl IntoIterator<Item = String>) {
-    let names: Vec<String> = names
-        .into_iter()
-        .collect::<BTreeSet<_>>()
-        .into_iter()
-        .collect();
-    let more = Some(names.len().saturating_sub(NAMES_MAX))
-        .filter(|more| *more > 0)
-        .map(|more| format!(" and {more} more"));
-    if !names.is_empty() {
-        lines.push(format!(
-            "{finding}: {}{}",
-            names[..names.len().min(NAMES_MAX)].join(", "),
-            more.unwrap_or_default()
-        ));
+    let names: BTreeSet<String> = names.into_iter().collect();
+    let more = match names.len().saturating_sub(NAMES_MAX) {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    let shown: Vec<String> = names.into_iter().take(NAMES_MAX).collect();
+    if !shown.is_empty() {
+        lines.push(format!("{finding}: {}{more}", shown.join(", ")));
     }
 }
 
@@ -43,8 +37,8 @@ pub(crate) async fn check(
     node: &Arc<Broker>,
     host: &dyn MigrationHost,
     source: &Source,
-    request: &MigrationRequest,
 ) -> Result<MigrationCheck, String> {
+    let request = &source.request;
     let (overview, queues) = (source.get("overview").await?, source.queues().await?);
     let (document, clients) = (
         definitions::read(source, &queues).await?,
@@ -172,72 +166,52 @@ fn check_definitions(
     document: &Value,
     warnings: &mut Vec<String>,
 ) {
-    let named = |section: &'static str, applies: &dyn Fn(&Value) -> bool| -> Vec<String> {
-        rows(&document[section])
-            .iter()
-            .filter(|row| applies(row))
-            .map(|row| describe_row(section, row))
-            .collect()
-    };
     let mut no_effect = Vec::new();
-    for (section, row) in SECTIONS.into_iter().flat_map(|section| {
-        rows(&document[section])
-            .iter()
-            .map(move |row| (section, row))
-    }) {
-        match host.validate(section, row) {
-            Ok(settings) => no_effect.extend(
-                settings
-                    .into_iter()
-                    .map(|setting| format!("{setting} of {}", describe_row(section, row))),
-            ),
-            Err(error) => warnings.push(format!(
-                "The {} cannot be copied: {error}",
-                describe_row(section, row)
-            )),
+    for section in SECTIONS {
+        for row in rows(&document[section]) {
+            let title = describe_row(section, row);
+            match host.validate(section, row) {
+                Ok(settings) => {
+                    no_effect.extend(settings.iter().map(|one| format!("{one} of {title}")))
+                }
+                Err(error) => warnings.push(format!("The {title} cannot be copied: {error}")),
+            }
         }
     }
     report(warnings, "These settings have no effect here", no_effect);
+    let mut report_rows = |finding: &str, section: &str, applies: &dyn Fn(&Value) -> bool| {
+        let found = rows(&document[section]).iter().filter(|row| applies(row));
+        let titles = found.map(|row| describe_row(section, row));
+        report(warnings, finding, titles);
+    };
     let topology = node.topology();
-    let users = named("users", &|row| {
-        topology.read(|topology| topology.user_table().user(text(row, "name")).is_some())
-    });
-    report(
-        warnings,
+    report_rows(
         "These users exist here, and get the source's password and tags",
-        users,
+        "users",
+        &|row| topology.read(|topology| topology.user_table().user(text(row, "name")).is_some()),
     );
-    let queues = named("queues", &|row| {
-        topology.read(|topology| {
-            topology
-                .queue(text(row, "vhost"), text(row, "name"))
-                .is_some()
-        })
-    });
-    report(
-        warnings,
+    report_rows(
         "These queues exist here, and keep their type and arguments",
-        queues,
+        "queues",
+        &|row| {
+            let (vhost, name) = (text(row, "vhost"), text(row, "name"));
+            topology.read(|topology| topology.queue(vhost, name).is_some())
+        },
     );
-    let paused = named("parameters", &|row| is_paused("parameters", row));
-    report(
-        warnings,
+    report_rows(
         "These start here only when the migration has finished; delete them at the source then",
-        paused,
+        "parameters",
+        &|row| is_paused("parameters", row),
     );
-    let upstreams = named("parameters", &|row| {
-        row["component"] == "federation-upstream"
-    });
-    report(
-        warnings,
+    report_rows(
         "The cluster name is not copied. Set it before the end, so that these find their upstream queues again",
-        upstreams,
+        "parameters",
+        &|row| row["component"] == "federation-upstream",
     );
-    let delayed = named("exchanges", &|row| row["type"] == "x-delayed-message");
-    report(
-        warnings,
+    report_rows(
         "Delayed messages move only when they are due, so the migration lasts for the longest delay in",
-        delayed,
+        "exchanges",
+        &|row| row["type"] == "x-delayed-message",
     );
 }
 
@@ -312,35 +286,28 @@ async fn check_clients(
     (clients, plugins): (&[Value], &[&str]),
     warnings: &mut Vec<String>,
 ) -> Result<(), String> {
-    let named = |wanted: fn(&str) -> bool| {
-        plugins
-            .iter()
-            .filter(move |name| wanted(name))
-            .map(|name| (*name).to_owned())
+    let mut report_plugins = |finding: &str, applies: fn(&str) -> bool| {
+        let found = plugins.iter().copied().filter(|name| applies(name));
+        report(warnings, finding, found.map(str::to_owned));
     };
-    report(
-        warnings,
-        "Leveret does not have these plugins",
-        named(|name| !BUILT_IN_PLUGINS.iter().any(|(known, _)| *known == name)),
-    );
-    report(
-        warnings,
+    report_plugins("Leveret does not have these plugins", |name| {
+        !BUILT_IN_PLUGINS.iter().any(|(known, _)| *known == name)
+    });
+    report_plugins(
         "Only the source's own users are copied; copy the configuration of these login backends to Leveret yourself",
-        named(|name| name.contains("auth_backend")),
+        |name| name.contains("auth_backend"),
     );
-    report(
-        warnings,
+    report_plugins(
         "Enable these plugins in Leveret too; retained MQTT messages are not copied",
-        named(|name| {
+        |name| {
             ["_mqtt", "_stomp", "_web_amqp"]
                 .iter()
                 .any(|end| name.ends_with(end))
-        }),
+        },
     );
-    report(
-        warnings,
+    report_plugins(
         "Enable this plugin in Leveret too; stored offsets and publisher sequences are not copied",
-        named(|name| name == "rabbitmq_stream"),
+        |name| name == "rabbitmq_stream",
     );
     let other_protocol = |row: &&Value| {
         let protocol = text(row, "protocol");
@@ -375,17 +342,10 @@ async fn check_clients(
     let exclusive = rows(&consumers)
         .iter()
         .filter(|row| row["exclusive"] == true);
-    let exclusive = exclusive.map(|row| {
-        format!(
-            "'{}' in vhost '{}'",
-            text(&row["queue"], "name"),
-            text(&row["queue"], "vhost")
-        )
-    });
     report(
         warnings,
         "Messages move only after the exclusive consumer has left the source, in",
-        exclusive,
+        exclusive.map(|row| title_of(&row["queue"])),
     );
     let owners = source.get("queues?columns=owner_pid_details").await?;
     let owns_queue = |client: &&Value| {

@@ -15,11 +15,10 @@ use leveret_amqp::value::{as_text, long_string};
 use leveret_api_types::migration::MigrationStatus;
 use leveret_base::Digest;
 use leveret_core::Broker;
-use leveret_topology::SettingsCommand;
 
 use super::MigrationHost;
-use super::record::{change_setting, copied_rows, store_copied_rows};
-use super::source::{Source, SourceQueue, is_session_queue, rows, text};
+use super::record::{copied_rows, parameters_of, set_parameter, store_copied_rows};
+use super::source::{Source, SourceQueue, is_session_queue, key_of, rows, text};
 
 /// The sections of a definitions document, in the order of import.
 pub(crate) const SECTIONS: [&str; 10] = [
@@ -80,17 +79,12 @@ pub(crate) async fn read(source: &Source, queues: &[SourceQueue]) -> Result<Valu
         .filter(|queue| queue.skip_reason().is_none() || queue.has_ended_here())
         .map(|queue| (queue.key(), queue))
         .collect();
-    let queue_of =
-        |row: &Value, key| queues.get(&(text(row, "vhost").to_owned(), text(row, key).to_owned()));
+    let queue_of = |row: &Value, column| queues.get(&key_of(row, column));
     let exchanges = rows(&document["exchanges"])
         .iter()
         .filter(|row| !row["arguments"]["x-internal-purpose"].is_null());
-    let internal: BTreeSet<_> = exchanges
-        .map(|row| (text(row, "vhost").to_owned(), text(row, "name").to_owned()))
-        .collect();
-    let is_internal = |row: &Value, key| {
-        internal.contains(&(text(row, "vhost").to_owned(), text(row, key).to_owned()))
-    };
+    let internal: BTreeSet<_> = exchanges.map(|row| key_of(row, "name")).collect();
+    let is_internal = |row: &Value, column| internal.contains(&key_of(row, column));
     // RabbitMQ shows a void value, such as that of Spring's `where("tenant").exists()`, as the text "undefined".
     let source_hides_void = !source.is_leveret().await?;
     for section in SECTIONS {
@@ -279,13 +273,9 @@ impl DefinitionCopier {
             if was_copied && !lacks_queue(node, section, row) {
                 copied.insert(digest);
             } else if is_paused(section, row) {
-                let command = SettingsCommand::PutParameter {
-                    component: PAUSED.to_owned(),
-                    vhost: text(row, "vhost").to_owned(),
-                    name: format!("{} {}", text(row, "component"), text(row, "name")),
-                    value: long_string(&row.to_string()),
-                };
-                change_setting(node, command).await?;
+                let name = format!("{} {}", text(row, "component"), text(row, "name"));
+                let key = (PAUSED.to_owned(), text(row, "vhost").to_owned(), name);
+                set_parameter(node, key, Some(long_string(&row.to_string()))).await?;
                 copied.insert(digest);
             } else {
                 changed.push((digest, row));
@@ -366,14 +356,7 @@ impl DefinitionCopier {
         host: &dyn MigrationHost,
         start: bool,
     ) -> Result<(), String> {
-        let paused: Vec<_> = node.topology().read(|topology| {
-            topology
-                .parameter_table()
-                .parameters_of(PAUSED)
-                .map(|(key, row)| (key.clone(), row.clone()))
-                .collect()
-        });
-        for ((component, vhost, name), row) in paused {
+        for (key, row) in parameters_of(node, PAUSED) {
             if let Some(row) = as_text(&row)
                 .and_then(|row| serde_json::from_str::<Value>(row).ok())
                 .filter(|_| start)
@@ -390,15 +373,7 @@ impl DefinitionCopier {
                 };
                 self.problems.extend(problem);
             }
-            change_setting(
-                node,
-                SettingsCommand::DeleteParameter {
-                    component,
-                    vhost,
-                    name,
-                },
-            )
-            .await?;
+            set_parameter(node, key, None).await?;
         }
         Ok(())
     }

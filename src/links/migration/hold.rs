@@ -11,10 +11,10 @@ use tokio::time::{sleep, timeout};
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_core::{Broker, DirectClient, Overflow};
-use leveret_topology::{DeclareQueue, MIGRATION_HOLDS, PublishHold, QueueRecord, SettingsCommand};
+use leveret_topology::{DeclareQueue, MIGRATION_HOLDS, PublishHold, QueueRecord};
 
 use super::bridge::{self, BridgeHandle, BridgePlan, BridgeProgress, Direction};
-use super::record::change_setting;
+use super::record::{parameters_of, set_parameter};
 use super::room::LengthLimits;
 use super::source::QueueKey;
 
@@ -31,6 +31,11 @@ pub(crate) struct Hold {
     pub may_overflow: bool,
 }
 
+fn current_hold(node: &Broker, vhost: &str, name: &str) -> Option<PublishHold> {
+    node.topology()
+        .read(|topology| topology.parameter_table().publish_hold(vhost, name))
+}
+
 async fn set_hold(
     node: &Arc<Broker>,
     queue: &QueueRecord,
@@ -40,50 +45,22 @@ async fn set_hold(
         holding_queue: queue.holding_queue(),
         blocks,
     });
-    if node.topology().read(|topology| {
-        topology
-            .parameter_table()
-            .publish_hold(&queue.vhost, &queue.name)
-    }) == hold
-    {
+    if current_hold(node, &queue.vhost, &queue.name) == hold {
         return Ok(());
     }
-    let (component, vhost, name) = (
+    let key = (
         MIGRATION_HOLDS.to_owned(),
         queue.vhost.to_string(),
         queue.name.clone(),
     );
-    let command = match hold {
-        Some(hold) => SettingsCommand::PutParameter {
-            component,
-            vhost,
-            name,
-            value: hold.to_parameter(),
-        },
-        None => SettingsCommand::DeleteParameter {
-            component,
-            vhost,
-            name,
-        },
-    };
-    change_setting(node, command).await
-}
-
-fn held_queues(node: &Broker) -> Vec<(String, String, String)> {
-    node.topology().read(|topology| {
-        let holds = topology.parameter_table().parameters_of(MIGRATION_HOLDS);
-        holds.map(|(key, _)| key.clone()).collect()
-    })
+    set_parameter(node, key, hold.map(|hold| hold.to_parameter())).await
 }
 
 /// Lets the publishers continue that an interrupted release has left waiting. Their messages go to the holding queues again.
 pub(crate) async fn unblock_all(node: &Arc<Broker>) -> Result<(), String> {
-    for (_, vhost, name) in held_queues(node) {
+    for ((_, vhost, name), _) in parameters_of(node, MIGRATION_HOLDS) {
         if let Some((_, queue)) = DirectClient::operator(node, &vhost).queue(&name)
-            && node
-                .topology()
-                .read(|topology| topology.parameter_table().publish_hold(&vhost, &name))
-                .is_some_and(|hold| hold.blocks)
+            && current_hold(node, &vhost, &name).is_some_and(|hold| hold.blocks)
         {
             set_hold(node, &queue, Some(false)).await?;
         }
@@ -93,13 +70,8 @@ pub(crate) async fn unblock_all(node: &Arc<Broker>) -> Result<(), String> {
 
 /// Sends all publishes straight to their queues.
 pub(crate) async fn end_all(node: &Arc<Broker>) -> Result<(), String> {
-    for (component, vhost, name) in held_queues(node) {
-        let command = SettingsCommand::DeleteParameter {
-            component,
-            vhost,
-            name,
-        };
-        change_setting(node, command).await?;
+    for (key, _) in parameters_of(node, MIGRATION_HOLDS) {
+        set_parameter(node, key, None).await?;
     }
     Ok(())
 }
@@ -147,7 +119,7 @@ fn holding_arguments(node: &Broker, queue: &QueueRecord) -> FieldTable {
 pub(crate) async fn stop_all(holds: Vec<&mut Hold>) -> bool {
     let stopping: Vec<_> = holds
         .into_iter()
-        .filter_map(|hold| Some(hold.bridge.take()?.stop().join()))
+        .filter_map(|hold| Some(hold.bridge.take()?.stop()))
         .collect();
     futures_util::future::join_all(stopping)
         .await
@@ -170,13 +142,7 @@ impl Hold {
 
     /// Returns whether publishes go straight to the queue.
     pub fn is_released(&self, node: &Broker, queue: &QueueRecord) -> bool {
-        self.bridge.is_some()
-            && node.topology().read(|topology| {
-                topology
-                    .parameter_table()
-                    .publish_hold(&queue.vhost, &queue.name)
-                    .is_none()
-            })
+        self.bridge.is_some() && current_hold(node, &queue.vhost, &queue.name).is_none()
     }
 
     pub async fn begin(&mut self, node: &Arc<Broker>, queue: &QueueRecord) -> Result<(), String> {

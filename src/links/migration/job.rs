@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use leveret_api_types::migration::{MigrationPhase, MigrationRequest, MigrationStatus};
+use leveret_api_types::migration::{MigrationPhase, MigrationStatus};
 use leveret_base::{Clock, WallClock};
 use leveret_core::Broker;
 
@@ -42,7 +42,6 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 struct Job<'a> {
     node: &'a Arc<Broker>,
     host: &'a dyn MigrationHost,
-    request: MigrationRequest,
     source: Source,
     /// See [`RoundContext::clients_seen_at`].
     clients_seen_at: Instant,
@@ -78,11 +77,9 @@ pub(crate) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, record: &J
             () = node.supervisor.stopping() => {}
         };
     }
-    let opened = record
-        .request(node)
-        .and_then(|request| Ok((Source::new(node, &request)?, request)));
-    let (source, request) = match opened {
-        Ok(opened) => opened,
+    let request = record.request(node);
+    let source = match request.and_then(|request| Source::new(node, &request)) {
+        Ok(source) => source,
         Err(error) => {
             if status.error.replace(error.clone()) != Some(error) {
                 drop(record::store_status(node, &status).await);
@@ -104,7 +101,6 @@ pub(crate) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, record: &J
     let mut job = Job {
         node,
         host,
-        request,
         source,
         clients_seen_at: Instant::now(),
         clientless_for: Duration::ZERO,
@@ -130,12 +126,13 @@ pub(crate) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, record: &J
 
 impl<'a> Job<'a> {
     fn queue_context(&self) -> RoundContext<'a> {
+        let request = &self.source.request;
         RoundContext {
             node: self.node,
             started_at: self.status.started_at,
             is_aborting: self.is_aborting(),
-            copies_streams: self.request.streams,
-            idle_after: IDLE_AFTER.min(Duration::from_secs(self.request.quiet_period.max(1))),
+            copies_streams: request.streams,
+            idle_after: IDLE_AFTER.min(Duration::from_secs(request.quiet_period.max(1))),
             clients_seen_at: self.clients_seen_at,
             clientless_for: self.clientless_for,
         }
@@ -231,11 +228,8 @@ impl<'a> Job<'a> {
         self.rounds = self.rounds.wrapping_add(1);
         self.mark_ended_sessions(&mut listed);
         let record_of = |queue: &SourceQueue| {
-            let (vhost, name) = queue.key();
-            self.node
-                .topology()
-                .read(|topology| topology.queue(&vhost, &name).cloned())
-                .filter(|_| queue.skip_reason().is_none())
+            let record = queue.local_record(self.node);
+            record.filter(|_| queue.skip_reason().is_none())
         };
         let records: Vec<_> = listed.iter().map(record_of).collect();
         let existing: Vec<_> = records.iter().flatten().cloned().collect();
@@ -271,21 +265,13 @@ impl<'a> Job<'a> {
             self.quiet_since = None;
             return Ok(());
         }
+        let quiet_period = self.source.request.quiet_period;
         if self.quiet_since.is_none() {
-            self.status.ends_at = Some(
-                WallClock
-                    .now()
-                    .0
-                    .saturating_add(self.request.quiet_period.saturating_mul(1000)),
-            );
+            let period_ms = quiet_period.saturating_mul(1000);
+            self.status.ends_at = Some(WallClock.now().0.saturating_add(period_ms));
         }
-        if self
-            .quiet_since
-            .get_or_insert_with(Instant::now)
-            .elapsed()
-            .as_secs()
-            >= self.request.quiet_period
-        {
+        let quiet_for = self.quiet_since.get_or_insert_with(Instant::now).elapsed();
+        if quiet_for.as_secs() >= quiet_period {
             self.end(&listed, connections).await?;
         }
         Ok(())
@@ -299,10 +285,7 @@ impl<'a> Job<'a> {
             if !is_session_queue(&key.1) || queue.skip_reason().is_some() {
                 continue;
             }
-            let id = self
-                .node
-                .topology()
-                .read(|topology| Some(topology.queue(&key.0, &key.1)?.id.0));
+            let id = queue.local_record(self.node).map(|record| record.id.0);
             let copied = &mut self.queues.entry(key).or_default().status.session_queue_id;
             *copied = copied.or(id);
             if *copied != id {
@@ -327,7 +310,7 @@ impl<'a> Job<'a> {
         let mut delayed = self.source.delayed_messages(listed).await?;
         delayed
             .uncounted_nodes
-            .retain(|_| !self.request.no_delayed_messages);
+            .retain(|_| !self.source.request.no_delayed_messages);
         self.status.clients = clients.iter().map(describe_client).collect();
         (self.status.delayed, self.status.uncounted_nodes) =
             (delayed.counted, delayed.uncounted_nodes);

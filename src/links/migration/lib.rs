@@ -87,7 +87,7 @@ pub async fn start(
             running.source
         ));
     }
-    let check = check::check(node, host, &source, &request).await?;
+    let check = check::check(node, host, &source).await?;
     if !request.dry_run && check.errors.is_empty() {
         let started_at = running.map_or(WallClock.now().0, |running| running.started_at);
         JobRecord::new(node, &request, source.address, started_at)?

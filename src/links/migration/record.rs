@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use leveret_amqp::AMQPValue;
 use leveret_amqp::value::{as_text, long_string};
 use leveret_api_types::migration::{MigrationPhase, MigrationRequest, MigrationStatus};
 use leveret_core::{Broker, DirectClient};
@@ -18,6 +19,9 @@ const STATUS: &str = "leveret-migration-status";
 /// The name of a section of the definitions follows this prefix.
 const COPIED: &str = "leveret-migration-copied-";
 const NO_KEY: &str = "this node cannot use the cluster's key, which protects the source's password; give all nodes the same secret";
+
+/// The component, vhost and name of a runtime parameter.
+pub(crate) type ParameterKey = (String, String, String);
 
 /// The operator's request.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,14 +60,44 @@ async fn store(node: &Arc<Broker>, name: &str, value: &impl Serialize) -> Result
     .await
 }
 
-pub(crate) async fn change_setting(
-    node: &Arc<Broker>,
-    command: SettingsCommand,
-) -> Result<(), String> {
+async fn change_setting(node: &Arc<Broker>, command: SettingsCommand) -> Result<(), String> {
     let changed = DirectClient::operator(node, "")
         .change_topology(TopologyCommand::Settings(command))
         .await;
     changed.map(drop).map_err(|error| error.text)
+}
+
+pub(crate) fn parameters_of(
+    node: &Broker,
+    component: &'static str,
+) -> Vec<(ParameterKey, AMQPValue)> {
+    node.topology().read(|topology| {
+        let all = topology.parameter_table().parameters_of(component);
+        all.map(|(key, value)| (key.clone(), value.clone()))
+            .collect()
+    })
+}
+
+/// Stores a runtime parameter, or deletes it if there is no `value`.
+pub(crate) async fn set_parameter(
+    node: &Arc<Broker>,
+    (component, vhost, name): ParameterKey,
+    value: Option<AMQPValue>,
+) -> Result<(), String> {
+    let command = match value {
+        Some(value) => SettingsCommand::PutParameter {
+            component,
+            vhost,
+            name,
+            value,
+        },
+        None => SettingsCommand::DeleteParameter {
+            component,
+            vhost,
+            name,
+        },
+    };
+    change_setting(node, command).await
 }
 
 impl JobRecord {

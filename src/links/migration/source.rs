@@ -13,7 +13,7 @@ use leveret_core::Broker;
 use leveret_endpoint::BrokerUri;
 use leveret_net::http_client::HttpClient;
 use leveret_net::tls::TlsClientOptions;
-use leveret_topology::Pattern;
+use leveret_topology::{Pattern, QueueRecord};
 
 /// The client-provided name of the migration's connections starts with this.
 pub(crate) const CONNECTION_NAME: &str = "Leveret migration";
@@ -46,23 +46,32 @@ pub(crate) fn is_session_queue(name: &str) -> bool {
 /// A queue's vhost and name.
 pub(crate) type QueueKey = (String, String);
 
+/// Returns the vhost of a row, and the name in one of its columns.
+pub(crate) fn key_of(row: &Value, column: &str) -> QueueKey {
+    (text(row, "vhost").to_owned(), text(row, column).to_owned())
+}
+
+pub(crate) fn title_of(row: &Value) -> String {
+    format!("'{}' in vhost '{}'", text(row, "name"), text(row, "vhost"))
+}
+
 /// A row of the source's list of queues.
 pub(crate) struct SourceQueue(pub Value);
 
 impl SourceQueue {
     pub fn key(&self) -> QueueKey {
-        (
-            text(&self.0, "vhost").to_owned(),
-            text(&self.0, "name").to_owned(),
-        )
+        key_of(&self.0, "name")
     }
 
     pub fn title(&self) -> String {
-        format!(
-            "'{}' in vhost '{}'",
-            text(&self.0, "name"),
-            text(&self.0, "vhost")
-        )
+        title_of(&self.0)
+    }
+
+    /// Returns this cluster's queue of the same name.
+    pub fn local_record(&self, node: &Broker) -> Option<QueueRecord> {
+        let (vhost, name) = self.key();
+        node.topology()
+            .read(|topology| topology.queue(&vhost, &name).cloned())
     }
 
     pub fn number(&self, key: &str) -> u64 {
@@ -157,7 +166,7 @@ pub(crate) struct Source {
     /// The user, password and host of the URL, as they were written.
     login: String,
     host: String,
-    request: MigrationRequest,
+    pub request: MigrationRequest,
     client: HttpClient,
     is_leveret: OnceCell<bool>,
 }
@@ -239,20 +248,16 @@ impl Source {
     }
 
     pub async fn queues(&self) -> Result<Vec<SourceQueue>, String> {
-        let list = self
-            .list(&format!(
-                "queues?enable_queue_totals=true&columns={QUEUE_COLUMNS}"
-            ))
-            .await?;
-        Ok(rows(&list).iter().cloned().map(SourceQueue).collect())
+        let path = format!("queues?enable_queue_totals=true&columns={QUEUE_COLUMNS}");
+        let list = self.list(&path).await?;
+        Ok(list.into_iter().map(SourceQueue).collect())
     }
 
     /// Requests a list. Any other response must not pass for an empty one, because a migration ends when the source has nothing left.
-    async fn list(&self, path: &str) -> Result<Value, String> {
-        let response = self.get(path).await?;
-        match response.is_array() {
-            true => Ok(response),
-            false => Err(format!("the source's response to {path} is not a list")),
+    async fn list(&self, path: &str) -> Result<Vec<Value>, String> {
+        match self.get(path).await? {
+            Value::Array(list) => Ok(list),
+            _ => Err(format!("the source's response to {path} is not a list")),
         }
     }
 
@@ -273,16 +278,14 @@ impl Source {
             self.list("parameters").await?,
             self.list("shovels").await.unwrap_or_default(),
         );
-        let names = rows(&parameters)
-            .iter()
-            .chain(rows(&shovels))
-            .filter_map(|row| match text(row, "component") {
-                "" | "shovel" => Some(format!("Shovel {},", text(row, "name"))),
-                "federation-upstream" => {
-                    Some(format!("Federation link (upstream: {},", text(row, "name")))
-                }
-                _ => None,
-            });
+        let links = parameters.iter().chain(&shovels);
+        let names = links.filter_map(|row| match text(row, "component") {
+            "" | "shovel" => Some(format!("Shovel {},", text(row, "name"))),
+            "federation-upstream" => {
+                Some(format!("Federation link (upstream: {},", text(row, "name")))
+            }
+            _ => None,
+        });
         Ok(names.collect())
     }
 
@@ -306,7 +309,7 @@ impl Source {
             let name = format!("{},", text(&row["client_properties"], "connection_name"));
             !name.starts_with(CONNECTION_NAME) && !links.iter().any(|link| name.starts_with(link))
         };
-        Ok(rows(&list).iter().filter(is_client).cloned().collect())
+        Ok(list.iter().filter(is_client).cloned().collect())
     }
 
     /// Returns the `max-connections` and `max-channels` of a URI's user.

@@ -51,20 +51,14 @@ pub(crate) struct BridgeHandle {
 }
 
 impl BridgeHandle {
-    pub fn stop(self) -> StoppingBridge {
-        StoppingBridge(self.progress)
-    }
-}
-
-/// A bridge that the job is stopping.
-pub(crate) struct StoppingBridge(Arc<Mutex<BridgeProgress>>);
-
-impl StoppingBridge {
-    /// Waits for the bridge's task, which has a time limit and holds the other reference.
-    pub async fn join(self) -> BridgeProgress {
-        while Arc::strong_count(&self.0) > 1 {
-            sleep(Duration::from_millis(5)).await;
+    /// Stops the bridge at once. The future waits for its task, which has a time limit and holds the other reference.
+    pub fn stop(self) -> impl Future<Output = BridgeProgress> + Send {
+        let progress = self.progress;
+        async move {
+            while Arc::strong_count(&progress) > 1 {
+                sleep(Duration::from_millis(5)).await;
+            }
+            progress.lock().clone()
         }
-        self.0.lock().clone()
     }
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use leveret_api_types::migration::MigrationCheck;
 use leveret_core::Broker;
 use leveret_endpoint::{BrokerUri, Endpoint};
-use leveret_topology::{Pattern, QueueRecord};
+use leveret_topology::Pattern;
 
 use super::report;
 use crate::MigrationHost;
@@ -37,7 +37,7 @@ pub(super) async fn find(
             .any(|row| ["vhost", "name"].iter().all(|key| row[key] == queue.0[key]))
     };
     let stuck = moved.iter().filter(|queue| {
-        queue.counts().messages() > 0 && is_invalid(queue) && local_queue(node, queue).is_none()
+        queue.counts().messages() > 0 && is_invalid(queue) && queue.local_record(node).is_none()
     });
     report(
         &mut check.errors,
@@ -77,12 +77,6 @@ pub(super) async fn find(
     }
 }
 
-fn local_queue(node: &Broker, queue: &SourceQueue) -> Option<QueueRecord> {
-    let (vhost, name) = queue.key();
-    node.topology()
-        .read(|topology| topology.queue(&vhost, &name).cloned())
-}
-
 async fn check_streams(
     node: &Broker,
     host: &dyn MigrationHost,
@@ -93,7 +87,7 @@ async fn check_streams(
         let streams: Vec<_> = moved
             .iter()
             .filter(|queue| queue.is_stream())
-            .filter_map(|queue| local_queue(node, queue))
+            .filter_map(|queue| queue.local_record(node))
             .collect();
         let stats = host.queue_stats(&streams).await.unwrap_or_default();
         let filled = streams

@@ -302,7 +302,7 @@ impl QueueJob {
         let Some(bridge) = self.bridge.take() else {
             return true;
         };
-        let mut progress = bridge.stop().join().await;
+        let mut progress = bridge.stop().await;
         self.add_counts(&mut progress, is_aborting);
         progress.is_closed
     }

@@ -5,7 +5,7 @@
 
 use serde_json::Value;
 
-use super::{Source, SourceQueue, rows, text};
+use super::{Source, SourceQueue, text};
 
 /// The delayed messages at the source.
 pub(crate) struct DelayedMessages {
@@ -20,7 +20,7 @@ impl Source {
         queues: &[SourceQueue],
     ) -> Result<DelayedMessages, String> {
         let exchanges = self.list("exchanges?columns=type,messages_delayed").await?;
-        let delayed: Vec<_> = rows(&exchanges)
+        let delayed: Vec<_> = exchanges
             .iter()
             .filter(|row| row["type"] == "x-delayed-message")
             .collect();
@@ -28,7 +28,7 @@ impl Source {
         let mut uncounted = Vec::new();
         // A Leveret exchange repeats the count of its holding queue.
         if !(delayed.is_empty() || self.is_leveret().await?) {
-            uncounted = uncounted_nodes(&delayed, rows(&self.list("nodes?columns=name").await?));
+            uncounted = uncounted_nodes(&delayed, &self.list("nodes?columns=name").await?);
             all.extend(delayed);
         }
         Ok(DelayedMessages {
