@@ -1,6 +1,7 @@
 //! The interface of a backend, and the internal backend.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
@@ -35,6 +36,10 @@ impl BackendRefusal {
 
     pub fn failed(reason: impl ToString) -> Self {
         Self::Failed(reason.to_string())
+    }
+
+    pub fn timed_out(limit: Duration) -> Self {
+        Self::Failed(format!("no response within {} ms", limit.as_millis()))
     }
 }
 

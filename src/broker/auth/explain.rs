@@ -88,6 +88,7 @@ fn tested_permissions(
             .map(ToString::to_string)
             .collect(),
     };
+    let access = topology.access(user);
     let mut checks = Vec::new();
     for vhost in vhosts {
         let mut add = |object: String, permission: &str, allowed| {
@@ -98,7 +99,7 @@ fn tested_permissions(
                 allowed,
             });
         };
-        let has_access = topology.access(user).allows_vhost(&vhost);
+        let has_access = access.allows_vhost(&vhost);
         add("vhost".to_owned(), "access", has_access);
         let queue = test
             .queue
@@ -110,20 +111,15 @@ fn tested_permissions(
             .map(|name| (format!("exchange '{name}'"), Resource::Exchange(name)));
         for (object, resource) in queue.into_iter().chain(exchange).filter(|_| has_access) {
             for permission in [Permission::Configure, Permission::Write, Permission::Read] {
-                add(
-                    object.clone(),
-                    permission.name(),
-                    topology
-                        .access(user)
-                        .check_permission(&vhost, resource, permission)
-                        .is_ok(),
-                );
+                let allowed = access
+                    .check_permission(&vhost, resource, permission)
+                    .is_ok();
+                add(object.clone(), permission.name(), allowed);
             }
         }
         if let (Some(exchange), Some(key), true) = (&test.exchange, &test.routing_key, has_access) {
             for permission in [Permission::Write, Permission::Read] {
-                let allowed = topology
-                    .access(user)
+                let allowed = access
                     .check_topic(&vhost, exchange, permission, [key.as_bytes()])
                     .is_ok();
                 add(

@@ -81,8 +81,7 @@ impl BackendHealth {
         request: impl Future<Output = BackendResult<T>> + Send + 'static,
     ) -> BackendResult<T> {
         let (started, limit) = (Instant::now(), self.timeout);
-        let timed_out =
-            move || BackendRefusal::Failed(format!("no response within {} ms", limit.as_millis()));
+        let timed_out = move || BackendRefusal::timed_out(limit);
         let Ok(Ok(permit)) =
             timeout_at(started + limit, Arc::clone(&self.permits).acquire_owned()).await
         else {

@@ -1,5 +1,6 @@
 //! The HTTP backend, which asks a service about each login and each resource, as RabbitMQ's does.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -36,6 +37,13 @@ pub(crate) fn encode_form<'a>(parameters: impl IntoIterator<Item = (&'a str, &'a
         .into_iter()
         .map(|(name, value)| format!("{}={}", percent_encode(name), percent_encode(value)));
     pairs.collect::<Vec<_>>().join("&")
+}
+
+/// Returns configured parameters in the form that [`encode_form`] takes.
+pub(crate) fn form_pairs(
+    parameters: &BTreeMap<String, String>,
+) -> impl Iterator<Item = (&str, &str)> {
+    parameters.iter().map(|(name, value)| (&**name, &**value))
 }
 
 /// Appends encoded parameters to a URL that may already have some.

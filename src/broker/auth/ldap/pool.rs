@@ -261,12 +261,7 @@ impl LdapPool {
         let (first, mut errors) = (self.current.load(Relaxed), Vec::new());
         for server in (0..self.urls.len()).map(|offset| (first + offset) % self.urls.len()) {
             let attempt = timeout(self.attempt_timeout, self.run_on(server, input, request)).await;
-            let timed_out = |_| {
-                Err(BackendRefusal::Failed(format!(
-                    "no response within {} ms",
-                    self.attempt_timeout.as_millis()
-                )))
-            };
+            let timed_out = |_| Err(BackendRefusal::timed_out(self.attempt_timeout));
             match attempt.unwrap_or_else(timed_out) {
                 Err(BackendRefusal::Failed(error)) => {
                     errors.push(format!("{}: {error}", self.urls[server]))

@@ -3,6 +3,7 @@
 //! The node exchanges the code for the browser. The UI therefore talks to no other host, and a client secret never reaches the browser. The
 //! node keeps no state between the steps, so each may go to another node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base64::Engine;
@@ -14,7 +15,7 @@ use super::ResourceServer;
 use super::provider::{TokenProvider, check_url};
 use crate::backend::BackendRefusal;
 use crate::chain::AuthSetupError;
-use crate::http_backend::{encode_form, post_form, with_query};
+use crate::http_backend::{encode_form, form_pairs, post_form, with_query};
 use crate::settings::{BrowserLoginSettings, OAuthSettings};
 
 /// These requests need no credentials, so further ones are refused while this many wait for a provider.
@@ -53,6 +54,11 @@ pub struct BrowserLogin {
 
 fn inherit(own: &BrowserLoginSettings, top: &BrowserLoginSettings) -> BrowserLoginSettings {
     let or = |own: &Option<String>, top: &Option<String>| own.clone().or_else(|| top.clone());
+    let merge = |own: &BTreeMap<String, String>, top: &BTreeMap<String, String>| {
+        let mut merged = top.clone();
+        merged.extend(own.clone());
+        merged
+    };
     BrowserLoginSettings {
         client_id: or(&own.client_id, &top.client_id),
         client_secret: own.client_secret.clone().or_else(|| {
@@ -64,18 +70,11 @@ fn inherit(own: &BrowserLoginSettings, top: &BrowserLoginSettings) -> BrowserLog
         provider_url: or(&own.provider_url, &top.provider_url),
         metadata_url: or(&own.metadata_url, &top.metadata_url),
         starts_at_provider: own.starts_at_provider.or(top.starts_at_provider),
-        authorization_parameters: top
-            .authorization_parameters
-            .clone()
-            .into_iter()
-            .chain(own.authorization_parameters.clone())
-            .collect(),
-        token_parameters: top
-            .token_parameters
-            .clone()
-            .into_iter()
-            .chain(own.token_parameters.clone())
-            .collect(),
+        authorization_parameters: merge(
+            &own.authorization_parameters,
+            &top.authorization_parameters,
+        ),
+        token_parameters: merge(&own.token_parameters, &top.token_parameters),
         ..own.clone()
     }
 }
@@ -91,7 +90,8 @@ impl LoginOption {
         names: [&str; N],
     ) -> Result<[Option<String>; N], BrowserLoginError> {
         let (provider, settings) = (&self.provider, &self.settings);
-        let configured = names.map(|name| provider.settings.endpoints.get(name).cloned());
+        let configured_url = |name: &str| provider.settings.endpoints.get(name).cloned();
+        let configured = names.map(configured_url);
         if configured.first().is_some_and(Option::is_some) {
             return Ok(configured);
         }
@@ -109,14 +109,7 @@ impl LoginOption {
                 .filter(|url| check_url(url).is_ok())
                 .map(str::to_owned)
         };
-        Ok(names.map(|name| {
-            provider
-                .settings
-                .endpoints
-                .get(name)
-                .cloned()
-                .or_else(|| discovered(name))
-        }))
+        Ok(names.map(|name| configured_url(name).or_else(|| discovered(name))))
     }
 
     fn client_id(&self) -> &str {
@@ -252,13 +245,7 @@ impl BrowserLogin {
             ("code_challenge", &challenge),
             ("code_challenge_method", "S256"),
         ];
-        parameters.extend(
-            option
-                .settings
-                .authorization_parameters
-                .iter()
-                .map(|(name, value)| (&**name, &**value)),
-        );
+        parameters.extend(form_pairs(&option.settings.authorization_parameters));
         let url = with_query(
             &required(endpoint, "authorization_endpoint")?,
             &encode_form(parameters),
@@ -294,13 +281,7 @@ impl BrowserLogin {
                 .iter()
                 .map(|secret| ("client_secret", secret.0.as_str())),
         );
-        form.extend(
-            option
-                .settings
-                .token_parameters
-                .iter()
-                .map(|(name, value)| (&**name, &**value)),
-        );
+        form.extend(form_pairs(&option.settings.token_parameters));
         let [endpoint] = option.endpoints(["token_endpoint"]).await?;
         let response = post_form(
             &option.provider.client,

@@ -17,7 +17,7 @@ use super::keys::SigningKey;
 use crate::backend::{BackendRefusal, BackendResult};
 use crate::chain::AuthSetupError;
 use crate::health::BackendHealth;
-use crate::http_backend::{encode_form, with_query};
+use crate::http_backend::{encode_form, form_pairs, with_query};
 use crate::settings::ProviderSettings;
 
 const DOCUMENT_BYTES_MAX: usize = 1024 * 1024;
@@ -237,12 +237,7 @@ impl TokenProvider {
             .discovery_path
             .as_deref()
             .unwrap_or(DISCOVERY_PATH);
-        let query = encode_form(
-            self.settings
-                .discovery_parameters
-                .iter()
-                .map(|(name, value)| (&**name, &**value)),
-        );
+        let query = encode_form(form_pairs(&self.settings.discovery_parameters));
         with_query(
             &format!(
                 "{}/{}",
