@@ -48,17 +48,11 @@ pub async fn run(levels: Arc<FeatureLevels>) {
             }
         }
     };
-    // A set that this node opens later gets the level from its pipe.
+    // A replica can start to serve, or to lead, at any time.
     let raise_sets = async {
         loop {
-            let level = cluster.topology().read(|topology| topology.level());
-            while levels.raise_sets() {
-                tokio::time::sleep(CHECK_INTERVAL).await;
-            }
-            cluster
-                .topology()
-                .until(|topology| topology.level() != level)
-                .await;
+            levels.raise_sets();
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     };
     tokio::join!(raise_topology, raise_sets);
@@ -280,20 +274,17 @@ impl FeatureLevels {
         least.ok_or(LevelError::NoMembers)
     }
 
-    /// Raises the sets that this node leads to the topology's level. Returns whether any of its replicas was below that.
-    fn raise_sets(&self) -> bool {
+    /// Raises the sets that this node leads to the topology's feature level.
+    fn raise_sets(&self) {
         let level = self.cluster.topology().read(|topology| topology.level());
-        let mut does_any_lag = false;
         for (_, handle) in self.cluster.sets() {
-            let lags = self.cluster.membership().set_level_lags(handle);
             // The local set has no group.
-            if lags && handle.group().is_none_or(|group| group.is_leader()) {
+            let leads = handle.group().is_none_or(|group| group.is_leader());
+            if leads && self.cluster.membership().set_level_lags(handle) {
                 handle.push(&Command::EnableLevel { level });
                 handle.kick();
             }
-            does_any_lag |= lags;
         }
-        does_any_lag
     }
 }
 

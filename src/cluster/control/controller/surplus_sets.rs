@@ -117,12 +117,11 @@ async fn has_forwarded_all(cluster: &Cluster, set: SetId) -> bool {
 pub async fn run(controller: Arc<Controller>) {
     let cluster = &controller.cluster;
     let mut waiting = Waiting::default();
-    let (mut rounds, mut next) = (
-        LeaderRounds::new(cluster, CHECK_INTERVAL),
-        NextRound::OnChange,
-    );
+    let mut rounds = LeaderRounds::new(cluster, CHECK_INTERVAL);
+    let mut next = NextRound::OnChange;
     loop {
-        let (is_new_leader, usage) = (rounds.wait_for(next).await, controller.set_usage());
+        let is_new_leader = rounds.wait_for(next).await;
+        let usage = controller.set_usage();
         if is_new_leader || usage.is_none() {
             waiting = Waiting::default();
         }
