@@ -99,6 +99,7 @@ fn run(command: Command, options: &Options, loaded: Loaded) -> Result<ExitCode, 
             let verdict = doctor::doctor(&config.data_dir, &args)?;
             return Ok(print_verdict(verdict, doctor::EXIT_PROBLEMS_FOUND.into()));
         }
+        // `main` has handled all other commands but the one that runs the broker.
         _ => return Ok(start(options, loaded)),
     };
     Ok(print_output(&text))

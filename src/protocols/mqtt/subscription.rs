@@ -98,18 +98,20 @@ impl MqttSubscription {
             (mapping.filter(&key) != self.filter()).then(|| (FILTER, long_string(self.filter()))),
         );
         if version == MqttVersion::V5 || options.qos == 2 || options.no_local {
-            let numbers = [
-                ("qos", options.qos),
-                ("retain-handling", options.retain_handling),
-            ]
-            .map(|(name, number)| (name, AMQPValue::ShortShortUInt(number)));
-            let flags = [
-                ("no-local", options.no_local),
-                ("retain-as-published", options.retain_as_published),
-            ]
-            .map(|(name, flag)| (name, AMQPValue::Boolean(flag)));
+            let named = [
+                ("qos", AMQPValue::ShortShortUInt(options.qos)),
+                (
+                    "retain-handling",
+                    AMQPValue::ShortShortUInt(options.retain_handling),
+                ),
+                ("no-local", AMQPValue::Boolean(options.no_local)),
+                (
+                    "retain-as-published",
+                    AMQPValue::Boolean(options.retain_as_published),
+                ),
+            ];
             let id = options.id.map(|id| ("id", AMQPValue::LongUInt(id)));
-            let options = table(numbers.into_iter().chain(flags).chain(id));
+            let options = table(named.into_iter().chain(id));
             arguments.extend([
                 ("x-binding-key", long_string(&key)),
                 (OPTIONS, AMQPValue::FieldTable(options)),

@@ -50,7 +50,7 @@ pub use hub::{HostedSet, PeerHub};
 pub use identity::{BucketAccess, Membership, NodeCondition, NodeIdentity, StartupStage};
 pub use links::{Addressee, OwnIdentity, PeerLinks};
 pub use relay::RelayRoute;
-pub use security::{PeerSecurity, PeerTls};
+pub use security::PeerSecurity;
 pub use service::{serve, serve_incoming};
 pub use status::error_of;
 

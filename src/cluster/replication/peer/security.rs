@@ -20,17 +20,6 @@ use leveret_net::tls::InterNodeTls;
 const PLAINTEXT_ALLOWED: u8 = 1;
 const PLAINTEXT_ENDED: u8 = 2;
 
-/// PEM certificates for inter-node TLS.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerTls {
-    /// The certificate authorities that are trusted to sign a peer's certificate.
-    pub ca: Vec<u8>,
-    /// This node's certificate, followed by any intermediate certificates.
-    pub certificate: Vec<u8>,
-    /// Its key.
-    pub key: Vec<u8>,
-}
-
 /// The keys that are derived from one shared secret.
 #[derive(Clone, Debug)]
 struct SecretKeys {

@@ -71,7 +71,8 @@ pub(super) static KEYS: &[ConfigKey] = &[
             super::some(&mut d.config.event_vhost, v)
         },
     ),
-    set("shovel.shovels.$name", "Erlang term", "", "a static shovel, as in `advanced.config`", super::links::static_shovel), switch(
+    set("shovel.shovels.$name", "Erlang term", "", "a static shovel, as in `advanced.config`", super::links::static_shovel),
+    switch(
         "shovel.topology.predeclared",
         "false",
         "shovels fail on a missing queue instead of declaring it, unless their definition specifies otherwise",

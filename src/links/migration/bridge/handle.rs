@@ -54,6 +54,7 @@ impl BridgeHandle {
     /// Stops the bridge at once. The future waits for its task, which has a time limit and holds the other reference.
     pub fn stop(self) -> impl Future<Output = BridgeProgress> + Send {
         let progress = self.progress;
+        drop(self._stop);
         async move {
             while Arc::strong_count(&progress) > 1 {
                 sleep(Duration::from_millis(5)).await;

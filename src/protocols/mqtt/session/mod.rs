@@ -101,7 +101,6 @@ struct SaveProgress {
 }
 
 /// The state of one MQTT connection.
-#[derive(Default)]
 pub struct MqttSession {
     io: SessionIo,
     settings: Arc<MqttSettings>,
@@ -150,9 +149,29 @@ impl MqttSession {
             },
             settings,
             peer: Some(Box::new(peer)),
+            version: None,
+            client_id: Box::default(),
+            is_accepted: false,
+            has_requested_session: false,
             expiry: Some(Millis(0)),
+            is_persistent: false,
+            discards_will: false,
             packet_bytes_max: u32::MAX,
-            ..Self::default()
+            steps: RequestQueue::default(),
+            step_bytes: 0,
+            filters: FilterChanges::default(),
+            subscriptions: SessionSubscriptions::default(),
+            has_no_local: false,
+            is_bridge: false,
+            departure: None,
+            consumers: Vec::new(),
+            has_queue: [false; 2],
+            settlements: Vec::new(),
+            flows: None,
+            saves: SaveProgress::default(),
+            gated: VecDeque::new(),
+            inbound: InboundState::default(),
+            outbound: OutboundState::default(),
         }
     }
 
@@ -287,13 +306,15 @@ impl MqttSession {
         match step {
             MqttStep::Publish(publish) => return self.publish(*publish),
             MqttStep::Consume(queue, qos) => return Some(self.consume(queue, qos)),
-            MqttStep::Login(login) => return Some(self.awaited(SessionRequest::Login(login))),
+            MqttStep::Login(login) => {
+                return Some(self.await_answer_to(SessionRequest::Login(login)));
+            }
             MqttStep::Request(request) => {
-                return Some(self.awaited(SessionRequest::Channel(MAIN, *request)));
+                return Some(self.await_answer_to(SessionRequest::Channel(MAIN, *request)));
             }
             MqttStep::Task(task) => {
                 self.has_requested_session = true;
-                return Some(self.awaited(SessionRequest::Task(*task)));
+                return Some(self.await_answer_to(SessionRequest::Task(*task)));
             }
             MqttStep::UseQueue(queue, qos) => self.use_queue(queue, qos),
             MqttStep::Accept(is_present, properties) => self.accept(is_present, &properties),
@@ -312,7 +333,7 @@ impl MqttSession {
     }
 
     /// Makes the later steps wait for the answer to a request.
-    fn awaited(&mut self, request: MqttRequest) -> MqttRequest {
+    fn await_answer_to(&mut self, request: MqttRequest) -> MqttRequest {
         self.steps.await_answer(Awaited::Answer);
         request
     }
