@@ -1,7 +1,7 @@
 //! Health check commands. They exit with 0 or 69, and print the texts that existing probes match.
 
 use leveret_api_types::control::Phase;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::call::{Invocation, failure_reason};
 use super::inspect::{active_alarms, describe_alarm, local_node_name};
