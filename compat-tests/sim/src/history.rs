@@ -159,6 +159,8 @@ pub struct History {
     pub declared: BTreeSet<QueueId>,
     /// Queues that a client has tried to delete, by index.
     pub deleted: BTreeMap<usize, QueueId>,
+    /// The names of the queues that an operator has tried to rewind.
+    pub rewound: BTreeSet<String>,
     /// Whether a node's clock has jumped, which can shorten a delay.
     pub clocks_jumped: bool,
     /// The first and the last time at which any node saw each transfer, by its ID.
@@ -184,6 +186,7 @@ impl History {
             interrupted: BTreeMap::new(),
             declared: BTreeSet::new(),
             deleted: BTreeMap::new(),
+            rewound: BTreeSet::new(),
             clocks_jumped: false,
             transfers: BTreeMap::new(),
             pools: BTreeMap::new(),
@@ -315,7 +318,8 @@ impl History {
         record.auto_acked += 1;
         // After a rewind, such a message may come again.
         if record.auto_acked > record.attempts
-            && !Exemption::RepeatAfterRewind.applies_if(self.plan.queues[queue].rewind)
+            && !Exemption::RepeatAfterRewind
+                .applies_if(self.rewound.contains(&self.plan.queues[queue].name))
         {
             return Err(format!(
                 "at most once: {id} came again after a delivery without acks"

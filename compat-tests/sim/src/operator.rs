@@ -134,6 +134,7 @@ impl Operator {
                 true => Rewind::Time(SystemClock.now().minus(Millis(back_ms))),
                 false => Rewind::Undo,
             };
+            world.with(|state| state.history.rewound.insert(name.clone()));
             let rewound = direct.rewind(&name, to, false).await;
             world.note(&format!("{name} {to:?}: {rewound:?}"));
             let rewound = rewound.map_or(0, |rewound| rewound.messages);
