@@ -120,7 +120,10 @@ class Machine:
 
     def until(self, command, limit=120):
         deadline = time.monotonic() + limit
-        while time.monotonic() < deadline and self.attempt(command)[0] != 0:
+        while time.monotonic() < deadline:
+            status, output = self.attempt(command)
+            if status == 0:
+                return output
             time.sleep(0.5)
         return self.run(command)
 
