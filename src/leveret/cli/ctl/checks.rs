@@ -1,6 +1,7 @@
 //! Health check commands. They exit with 0 or 69, and print the texts that existing probes match.
 
 use leveret_api_types::control::Phase;
+use leveret_api_types::rows::PolicyRow;
 use serde_json::json;
 
 use super::call::{Invocation, failure_reason};
@@ -287,12 +288,11 @@ fn check_deprecated(call: &Invocation) -> Result<CommandOutput, CommandFailure> 
 
 fn check_mirroring_policy(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Checking if cluster has any classic queue mirroring policy ...");
-    let mut mirroring = call.list("/api/policies")?;
-    mirroring.extend(call.list("/api/operator-policies")?);
+    let mut mirroring: Vec<PolicyRow> = call.get_as("/api/policies")?;
+    mirroring.extend(call.get_as::<Vec<PolicyRow>>("/api/operator-policies")?);
     mirroring.retain(|policy| {
         let keys = ["ha-mode", "ha-params", "ha-sync-mode"];
-        keys.iter()
-            .any(|key| policy["definition"].get(key).is_some())
+        keys.iter().any(|key| policy.definition.get(key).is_some())
     });
     if mirroring.is_empty() {
         return check_passed("Cluster reported no policies that enable classic queue mirroring");

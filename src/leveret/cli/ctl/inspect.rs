@@ -1,11 +1,11 @@
 //! Commands that inspect a node: listeners, alarms, memory, versions and environment.
 
+use leveret_api_types::overview::Overview;
 use leveret_api_types::rabbitmq::{ERLANG_FULL_VERSION, ERLANG_VERSION};
-use leveret_api_types::rows::NodeRow;
-use serde::Deserialize;
+use leveret_api_types::rows::{NodeReport, NodeRow};
 use serde_json::{Map, Value, json};
 
-use super::call::{Invocation, decode_body};
+use super::call::Invocation;
 use super::client::api_path;
 use super::erlang;
 use super::output::{CommandFailure, CommandOutput, Rows};
@@ -81,10 +81,8 @@ pub static COMMANDS: &[CommandSpec] = &[
 ];
 
 /// One of the node's listeners.
-#[derive(Deserialize)]
 pub struct ListenerInfo {
     /// The address.
-    #[serde(rename = "ip_address")]
     pub ip: String,
     /// The port.
     pub port: u16,
@@ -169,11 +167,15 @@ pub fn local_node_name(call: &Invocation) -> Result<String, CommandFailure> {
 /// # Errors
 /// The node is unreachable.
 pub fn listeners(call: &Invocation) -> Result<Vec<ListenerInfo>, CommandFailure> {
-    let overview = call.get("/api/overview?disable_stats=true")?;
+    let overview: Overview = call.get_as("/api/overview?disable_stats=true")?;
     let own = local_node_name(call)?;
-    let rows = overview["listeners"].as_array().into_iter().flatten();
-    let rows = rows.filter(|row| row["node"] == *own);
-    rows.map(decode_body::<ListenerInfo>).collect()
+    let rows = overview.listeners.into_iter().filter(|row| row.node == own);
+    let listeners = rows.map(|row| ListenerInfo {
+        ip: row.ip_address,
+        port: row.port,
+        protocol: row.protocol,
+    });
+    Ok(listeners.collect())
 }
 
 /// Returns the active alarms of one node or of all nodes, as pairs of node and resource.
@@ -185,14 +187,15 @@ pub fn active_alarms(
     node: Option<&str>,
 ) -> Result<Vec<(String, String)>, CommandFailure> {
     let mut raised = Vec::new();
-    for row in call.list("/api/nodes")? {
-        let name = row["name"].as_str().unwrap_or_default();
-        if node.is_some_and(|node| node != name) {
+    for row in call.get_as::<Vec<NodeRow>>("/api/nodes")? {
+        if node.is_some_and(|node| node != row.name) {
             continue;
         }
-        for (key, resource) in [("mem_alarm", "memory"), ("disk_free_alarm", "disk")] {
-            if row[key] == true {
-                raised.push((name.to_owned(), resource.to_owned()));
+        let process = row.report.process.unwrap_or_default();
+        let (memory, disk) = (process.mem_alarm, process.disk_free_alarm);
+        for (is_raised, resource) in [(memory, "memory"), (disk, "disk")] {
+            if is_raised {
+                raised.push((row.name.clone(), resource.to_owned()));
             }
         }
     }
@@ -316,9 +319,9 @@ pub fn format_decimal(number: f64, places: usize) -> String {
 /// The node is unreachable.
 pub fn memory(call: &Invocation) -> Result<Value, CommandFailure> {
     let own = local_node_name(call)?;
-    let response = call.get(&api_path(&["nodes", &own, "memory"]))?;
-    let all = response["memory"].as_object().cloned().unwrap_or_default();
-    Ok(Value::Object(all))
+    let report: NodeReport = call.get_as(&api_path(&["nodes", &own, "memory"]))?;
+    let breakdown = report.memory.filter(Value::is_object);
+    Ok(breakdown.unwrap_or_else(|| json!({})))
 }
 
 /// Returns the name, bytes and formatted percentage of each category in a breakdown, largest first.

@@ -1,7 +1,9 @@
 //! The `status`, `cluster_status` and `report` commands.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 
+use leveret_api_types::overview::Overview;
 use leveret_api_types::rows::NodeRow;
 use serde_json::{Map, Value, json};
 
@@ -79,17 +81,17 @@ fn texts(value: &Value) -> Vec<String> {
 }
 
 /// Converts an empty set of tags to an empty list, as RabbitMQ's tools print it.
-fn tags(tags: &Value) -> Value {
-    match tags.as_object() {
-        Some(some) if !some.is_empty() => tags.clone(),
-        _ => json!([]),
+fn tags(tags: &BTreeMap<String, String>) -> Value {
+    match tags.is_empty() {
+        true => json!([]),
+        false => json!(tags),
     }
 }
 
 /// Collects the data of `status`, under RabbitMQ's field names.
 fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure> {
     let own = local_node_name(call)?;
-    let overview = call.get("/api/overview?disable_stats=true")?;
+    let overview: Overview = call.get_as("/api/overview?disable_stats=true")?;
     let node = call.get_as::<NodeRow>(&api_path(&["nodes", &own]))?.report;
     let process = node.process.unwrap_or_default();
     let vhosts = call
@@ -105,11 +107,11 @@ fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure
     let facts = json!({
         "os": "Linux",
         "pid": about.pid,
-        "product_name": overview["product_name"],
-        "product_version": overview["rabbitmq_version"],
+        "product_name": overview.product_name,
+        "product_version": overview.rabbitmq_version,
         "leveret_version": about.product_version,
-        "rabbitmq_version": overview["rabbitmq_version"],
-        "erlang_version": overview["erlang_full_version"],
+        "rabbitmq_version": overview.rabbitmq_version,
+        "erlang_version": overview.erlang_full_version,
         "crypto_lib_version": "rustls",
         "release_series_support_status": "supported",
         "uptime": process.uptime / 1000,
@@ -129,7 +131,7 @@ fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure
             "sockets_used": node.sampled.get("sockets_used"),
         },
         "alarms": alarms,
-        "tags": tags(&overview["node_tags"]),
+        "tags": tags(&overview.node_tags),
         "listeners": listeners_json(&listeners, &own),
         "memory": memory,
         "data_directory": about.data_dir,
@@ -139,8 +141,8 @@ fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure
         "active_plugins": node.enabled_plugins,
         "enabled_plugin_file": call.plugins.file.to_string_lossy(),
         "totals": {
-            "connection_count": overview["object_totals"]["connections"],
-            "queue_count": overview["object_totals"]["queues"],
+            "connection_count": overview.object_totals.connections,
+            "queue_count": overview.object_totals.queues,
             "virtual_host_count": vhosts,
         },
     });
@@ -272,7 +274,7 @@ fn cluster_facts(
     nodes: &[NodeRow],
     local_listeners: &[ListenerInfo],
 ) -> Result<Value, CommandFailure> {
-    let overview = call.get("/api/overview?disable_stats=true")?;
+    let overview: Overview = call.get_as("/api/overview?disable_stats=true")?;
     let own = local_node_name(call)?;
     let running = nodes.iter().filter(|row| row.running);
     let running: Vec<String> = running.map(name).collect();
@@ -280,8 +282,8 @@ fn cluster_facts(
         let process = row.report.process.as_ref();
         let versions = json!({
             "rabbitmq_name": "RabbitMQ",
-            "rabbitmq_version": process.map_or(overview["rabbitmq_version"].as_str(), |process| Some(&process.rabbitmq_version)),
-            "erlang_version": overview["erlang_version"],
+            "rabbitmq_version": process.map_or(&overview.rabbitmq_version, |process| &process.rabbitmq_version),
+            "erlang_version": overview.erlang_version,
             "leveret_version": process.map(|process| &process.leveret_version),
         });
         (name(row), versions)
@@ -306,8 +308,8 @@ fn cluster_facts(
     let flags = call.list("/api/feature-flags")?;
     let listening = listeners_json(local_listeners, &own);
     Ok(json!({
-        "cluster_name": overview["cluster_name"],
-        "cluster_tags": tags(&overview["cluster_tags"]),
+        "cluster_name": overview.cluster_name,
+        "cluster_tags": tags(&overview.cluster_tags),
         "disk_nodes": nodes.iter().map(name).collect::<Vec<_>>(),
         "ram_nodes": [],
         "running_nodes": running,

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use leveret_api_types::overview::{ListenerRow, ObjectTotals, Overview, SampleRetention};
 use leveret_api_types::rabbitmq::{ERLANG_FULL_VERSION, ERLANG_VERSION};
 use prometheus::IntCounter;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::node_query::NodeQuery;
@@ -302,12 +304,6 @@ fn used_deprecated_features(context: &Context) -> Vec<Value> {
     rows
 }
 
-fn tags(tags: &[(String, String)]) -> Value {
-    tags.iter()
-        .map(|(name, value)| (name.clone(), json!(value)))
-        .collect()
-}
-
 /// Returns the exchange types, for the overview and the node list.
 pub fn exchange_types() -> Value {
     let kinds = [
@@ -351,15 +347,15 @@ pub fn exchange_types() -> Value {
         .collect()
 }
 
-fn listener_row(api: &Api, listener: &Listener) -> Value {
-    json!({
-        "node": api.names.node,
-        "protocol": listener.protocol,
-        "ip_address": listener.address.ip().to_string(),
-        "port": listener.address.port(),
-        "socket_opts": {"backlog": 1024, "nodelay": true},
-        "tls": listener.protocol.ends_with("ssl") || listener.protocol.starts_with("https"),
-    })
+fn listener_row(api: &Api, listener: &Listener) -> ListenerRow {
+    ListenerRow {
+        node: api.names.node.clone(),
+        protocol: listener.protocol.to_owned(),
+        ip_address: listener.address.ip().to_string(),
+        port: listener.address.port(),
+        socket_opts: json!({"backlog": 1024, "nodelay": true}),
+        tls: listener.protocol.ends_with("ssl") || listener.protocol.starts_with("https"),
+    }
 }
 
 /// Returns the management API's web contexts, one per listener.
@@ -409,7 +405,7 @@ pub fn local_overview(api: &Api, ranges: SampleRanges, vhosts: Option<&BTreeSet<
 pub async fn overview(context: &Context) -> HandlerResult {
     let names = &context.api.names;
     let node = context.node();
-    let without_stats = context.request.is_set("disable_stats");
+    let with_stats = !context.request.is_set("disable_stats");
     // Only a user who lacks access to some vhost gets the costlier sums over the others.
     let mut vhosts: BTreeSet<String> = node
         .topology()
@@ -440,8 +436,11 @@ pub async fn overview(context: &Context) -> HandlerResult {
     let responses = peers::query_all(context, &request).await;
     for (_, _, overview) in &responses {
         history::add(&mut sums, &overview["sums"]);
-        listeners.extend(elements(&overview["listeners"]).cloned());
-        contexts.extend(elements(&overview["contexts"]).cloned());
+        if context.caller.is_monitor() {
+            let rows = Vec::<ListenerRow>::deserialize(&overview["listeners"]);
+            listeners.extend(rows.unwrap_or_default());
+            contexts.extend(elements(&overview["contexts"]).cloned());
+        }
     }
     if let Value::Object(lengths) = &mut sums["queue_totals"] {
         coverage::complete(
@@ -456,57 +455,47 @@ pub async fn overview(context: &Context) -> HandlerResult {
             crate::api::access::vhosts::totals(context, &vhosts).await;
         sums["churn_rates"] = json!({});
     }
-    let mut totals = json!({
-        "connections": sums["objects"]["connections"],
-        "queues": queues,
-        "exchanges": exchanges,
-    });
-    let mut row = json!({
-        "management_version": names.version,
-        "rabbitmq_version": names.version,
-        "product_name": names.product,
-        "product_version": names.version,
-        "leveret_version": env!("CARGO_PKG_VERSION"),
-        "erlang_version": ERLANG_VERSION,
-        "erlang_full_version": ERLANG_FULL_VERSION,
-        "crypto_lib_version": "",
-        "cluster_name": context.node().cluster_name(),
-        "cluster_tags": tags(&names.cluster_tags),
-        "node_tags": tags(&names.node_tags),
-        "rates_mode": "basic",
-        "sample_retention_policies": {
-            "global": [600, 3_600, 28_800, 86_400, 604_800],
-            "basic": [600, 3_600, 28_800, 86_400],
-            "detailed": [600],
+    let count = |key: &str| sums["objects"][key].as_u64().unwrap_or_default();
+    let sampled = |key: &str| with_stats.then(|| sums[key].clone());
+    let overview = Overview {
+        node: names.node.clone(),
+        cluster_name: node.cluster_name(),
+        cluster_tags: names.cluster_tags.iter().cloned().collect(),
+        node_tags: names.node_tags.iter().cloned().collect(),
+        product_name: names.product.clone(),
+        product_version: names.version.clone(),
+        management_version: names.version.clone(),
+        rabbitmq_version: names.version.clone(),
+        leveret_version: env!("CARGO_PKG_VERSION").to_owned(),
+        erlang_version: ERLANG_VERSION.to_owned(),
+        erlang_full_version: ERLANG_FULL_VERSION.to_owned(),
+        crypto_lib_version: String::new(),
+        release_series_support_status: "supported".to_owned(),
+        rates_mode: "basic".to_owned(),
+        sample_retention_policies: SampleRetention {
+            global: vec![600, 3_600, 28_800, 86_400, 604_800],
+            basic: vec![600, 3_600, 28_800, 86_400],
+            detailed: vec![600],
         },
-        "exchange_types": exchange_types(),
-        "disable_stats": without_stats,
-        "enable_queue_totals": context.request.is_set("enable_queue_totals"),
-        "is_op_policy_updating_enabled": !context.api.options.front.operator_policies_fixed,
-        "require_definition_json_extension": false,
-        "default_queue_type": names.default_queue_type,
-        "release_series_support_status": "supported",
-    });
-    row["node"] = json!(names.node);
-    if !without_stats {
-        totals["channels"] = sums["objects"]["channels"].clone();
-        totals["consumers"] = sums["objects"]["consumers"].clone();
-        for key in ["message_stats", "churn_rates", "queue_totals"] {
-            row[key] = sums[key].clone();
-        }
-        row["statistics_db_event_queue"] = json!(0);
-    }
-    row["object_totals"] = totals;
-    let is_monitor = context.caller.is_monitor();
-    row["listeners"] = if is_monitor {
-        listeners.into()
-    } else {
-        json!([])
+        exchange_types: exchange_types(),
+        default_queue_type: names.default_queue_type.clone(),
+        disable_stats: !with_stats,
+        enable_queue_totals: context.request.is_set("enable_queue_totals"),
+        is_op_policy_updating_enabled: !context.api.options.front.operator_policies_fixed,
+        require_definition_json_extension: false,
+        object_totals: ObjectTotals {
+            connections: count("connections"),
+            queues,
+            exchanges,
+            channels: with_stats.then(|| count("channels")),
+            consumers: with_stats.then(|| count("consumers")),
+        },
+        listeners,
+        contexts,
+        message_stats: sampled("message_stats"),
+        churn_rates: sampled("churn_rates"),
+        queue_totals: sampled("queue_totals"),
+        statistics_db_event_queue: with_stats.then_some(0),
     };
-    row["contexts"] = if is_monitor {
-        contexts.into()
-    } else {
-        json!([])
-    };
-    context.object_response(row)
+    context.object_response(json!(overview))
 }

@@ -82,7 +82,7 @@ export const streamArguments = () => argumentsOf(STREAM);
 export function addQueueForm(page) {
   /** @param {import('./form.js').Values} values */
   const kind = ({ type }) => ({ quorum: QUORUM, stream: STREAM })[/** @type {string} */ (type)] ?? CLASSIC;
-  const nodes = [...new Set((page.overview.listeners ?? []).map((/** @type {any} */ one) => one.node))];
+  const nodes = [...new Set((page.overview.listeners ?? []).map((one) => one.node))];
   return form({
     id: 'add-queue',
     submit: 'Add queue',
@@ -130,7 +130,7 @@ export function addQueueForm(page) {
         name: 'node',
         label: 'Node',
         kind: 'select',
-        options: [['', 'Any'], .../** @type {string[]} */ (nodes)],
+        options: [['', 'Any'], ...nodes],
         when: () => nodes.length > 1,
       },
       {

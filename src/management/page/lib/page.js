@@ -48,7 +48,7 @@
  * @property {string[]} vhosts The virtual hosts that the user can see.
  * @property {(list: string) => string} within The API path of a list in the selected virtual host: `queues` or `queues/%2F`.
  * @property {boolean} leveret Whether the broker may have paths below `api/leveret/`.
- * @property {any} overview The response of `api/overview` at login: versions, retention, exchange types.
+ * @property {Overview} overview The response of `api/overview` at login: versions, retention, exchange types.
  * @property {AbortSignal} leaving Aborted when the user leaves the page.
  * @property {<T>(name: string, load: () => Promise<T>) => Promise<T | undefined>} secondary Waits briefly for `load`, then returns its
  *   latest result, if any. The page is drawn again when a late result arrives. The user sees `name` while it loads and if it fails.

@@ -33,7 +33,7 @@ const side = element(h('nav', { 'aria-label': 'Pages' }));
 let entries = [];
 /** @type {Set<Nav>} */
 const available = new Set();
-/** @type {{ user: import('./page.js').User, overview: any, vhosts: string[], leveret: boolean } | null} */
+/** @type {{ user: import('./page.js').User, overview: Overview, vhosts: string[], leveret: boolean } | null} */
 let session = null;
 /** @type {any[] | null} */
 let permissions = null;

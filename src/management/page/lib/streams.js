@@ -11,7 +11,7 @@ import { table } from './table.js';
 
 /** @param {Page} page */
 export const supportsStreamProtocol = (page) =>
-  page.leveret || Boolean(page.overview.listeners?.some((/** @type {any} */ one) => one.protocol.startsWith('stream')));
+  page.leveret || Boolean(page.overview.listeners?.some((one) => one.protocol.startsWith('stream')));
 
 /** @type {Column} */
 const STREAM_COLUMN = { id: 'queue.name', label: 'Stream', show: ({ queue }) => link(to.queue(queue.vhost, queue.name), queue.name) };

@@ -34,7 +34,7 @@ const awaitsRestart = (key) => key.after_restart !== null && key.after_restart !
 
 /** @param {Page} page */
 function configuration(page) {
-  const nodes = [...new Set((page.overview.listeners ?? []).map((/** @type {any} */ one) => one.node))];
+  const nodes = [...new Set((page.overview.listeners ?? []).map((one) => one.node))];
   const node = page.query.get('node') ?? '';
   let configuredOnly = recall('configuration.configuredOnly', true);
   const keys = table(page, {

@@ -27,7 +27,7 @@ const pause = () => new Promise((resolve) => setTimeout(resolve, RETRY_DELAY));
 
 /** @param {Page} page */
 function log(page) {
-  const nodes = [...new Set((page.overview.listeners ?? []).map((/** @type {any} */ one) => one.node))];
+  const nodes = [...new Set((page.overview.listeners ?? []).map((one) => one.node))];
   const [node, level, text] = ['node', 'level', 'text'].map((key) => page.query.get(key) ?? '');
   const query = { node, level, text };
   /** @type {Line[]} */
@@ -146,7 +146,7 @@ function log(page) {
               'node',
               'Node',
               node || page.overview.node,
-              /** @type {string[]} */ (nodes).map((one) => [one, one]),
+              nodes.map((one) => [one, one]),
               onFilterChange('node'),
             ),
           h('span', { class: 'total', role: 'status' }, paused ? 'Paused. New lines are buffered.' : plural(lines.length, 'line')),

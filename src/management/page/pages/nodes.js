@@ -295,8 +295,8 @@ const details = (page, node) =>
         'Listeners',
         lines(
           (page.overview.listeners ?? [])
-            .filter((/** @type {any} */ one) => one.node === node.name)
-            .map((/** @type {any} */ one) => `${one.protocol}: ${one.ip_address} port ${one.port}`),
+            .filter((one) => one.node === node.name)
+            .map((one) => `${one.protocol}: ${one.ip_address} port ${one.port}`),
         ),
       ],
     ]),

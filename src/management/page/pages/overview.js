@@ -452,7 +452,7 @@ export const nodeTable = (page) =>
     ],
   });
 
-/** @param {any} now */
+/** @param {Overview} now */
 const ports = (now) => [
   h(
     'table',
@@ -465,7 +465,7 @@ const ports = (now) => [
     ),
     h(
       'tbody',
-      now.listeners.map((/** @type {any} */ one) =>
+      now.listeners.map((one) =>
         h(
           'tr',
           { key: `${one.node} ${one.protocol} ${one.ip_address} ${one.port}` },
@@ -478,7 +478,7 @@ const ports = (now) => [
       ),
     ),
   ),
-  facts((now.contexts ?? []).map((/** @type {any} */ one) => [one.description, `port ${one.port}, path ${one.path}, ${one.node}`])),
+  facts((now.contexts ?? []).map((one) => [one.description, `port ${one.port}, path ${one.path}, ${one.node}`])),
 ];
 
 /** @param {Page} page */
