@@ -1,35 +1,92 @@
-//! The responses that browse, trace and rewind messages. All times are in milliseconds since the Unix epoch.
+//! The responses that get, browse and rewind messages. All times are in milliseconds since the Unix epoch.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::rows::ConsumerRow;
+
+/// A message of `POST /api/queues/VHOST/QUEUE/get`. The fields have the meaning that they have in RabbitMQ's HTTP API.
+#[allow(missing_docs)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+#[serde(default)]
+pub struct MessageRow {
+    pub exchange: String,
+    pub routing_key: String,
+    pub redelivered: bool,
+    pub properties: Value,
+    pub payload: String,
+    pub payload_encoding: String,
+    pub payload_bytes: u64,
+    /// Absent for a browsed message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub message_count: Option<u32>,
+}
+
+/// A message that was read without being consumed.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+#[serde(default)]
+pub struct BrowsedMessage {
+    /// Its route, properties and body.
+    #[serde(flatten)]
+    pub message: MessageRow,
+    /// Its position in the log. The broker set and the position together identify it in the queue.
+    pub position: String,
+    /// Its broker set. Absent between nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub set: Option<u32>,
+    /// The time at which it entered the queue.
+    pub published_at: u64,
+    /// The number of its deliveries.
+    pub acquired_count: u32,
+    /// The number of its failed deliveries.
+    pub delivery_count: u32,
+    /// The deadline of its lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leased_until: Option<u64>,
+    /// The end of its delay.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub visible_at: Option<u64>,
+    /// Its expiry, if it is neither leased nor delayed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<u64>,
+    /// The reason why it was dead-lettered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// The ID of the consumer that holds it. Present only between nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, ts(skip))]
+    pub holder: Option<u64>,
+    /// Present if it has a holder. Null unless the holder is a consumer that the user may see.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, ts(optional))]
+    pub consumer: Option<Option<ConsumerRow>>,
+}
+
 /// A page of `GET /api/leveret/queues/VHOST/QUEUE/messages`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct MessagePage {
-    /// The messages, with their properties and headers.
-    pub items: Vec<Value>,
+    /// The messages.
+    pub items: Vec<BrowsedMessage>,
     /// The `skip` parameter for the next page. The last page has none.
     pub next: Option<u64>,
     /// The number of messages that could not be read, if there were any.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreadable: Option<u64>,
     /// The unavailable broker sets whose partitions were left out, if there were any.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped_sets: Vec<u32>,
 }
 
-/// A page of `GET /api/leveret/trace/VHOST`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+/// The response to `POST /api/queues/VHOST/QUEUE/cancel` or `reschedule`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct TracePage {
-    /// The events. Their fields depend on their kind.
-    pub items: Vec<Value>,
-    /// The `since` parameter for the next page. The last page has none.
-    pub next: Option<u64>,
-    /// Whether events of the listed messages are missing.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub incomplete: bool,
+pub struct ChangedMessages {
+    /// The number of messages that had the key.
+    pub messages: u64,
 }
 
 /// The response to `POST /api/leveret/queues/VHOST/QUEUE/rewind`.

@@ -7,9 +7,10 @@ use serde_json::{Value, from_value, json};
 use crate::configuration::ConfigurationRow;
 use crate::control::{ErrorBody, ListenerCertificates, MessageSizeBucket, NodeStatus, Phase};
 use crate::keys::CreatedAccessKey;
-use crate::messages::{MessagePage, RewindResult, TracePage};
+use crate::messages::{MessagePage, RewindResult};
 use crate::sets::{ReplicaStatus, SetStatus};
 use crate::shovels::{ShovelRow, ShovelRowState};
+use crate::trace::TracePage;
 
 /// Checks that no field is lost, added or changed between reading and writing.
 #[track_caller]
@@ -75,7 +76,12 @@ fn api_rows_keep_their_shape() {
 #[test]
 fn pages_mention_gaps_only_if_there_are_any() {
     round_trip::<MessagePage>(json!({"items": [], "next": null}));
-    round_trip::<MessagePage>(json!({"items": [{}], "next": 4, "unreadable": 1}));
+    let message = json!({
+        "exchange": "", "routing_key": "q", "redelivered": true, "properties": {"priority": 1},
+        "payload": "hi", "payload_encoding": "string", "payload_bytes": 2,
+        "position": "7.0", "set": 0, "published_at": 5, "acquired_count": 1, "delivery_count": 0, "leased_until": 9,
+    });
+    round_trip::<MessagePage>(json!({"items": [message], "next": 4, "unreadable": 1}));
     round_trip::<TracePage>(json!({"items": [], "next": null}));
     round_trip::<TracePage>(json!({"items": [], "next": 9, "incomplete": true}));
 }

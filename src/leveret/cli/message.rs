@@ -6,7 +6,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use leveret::config::Config;
-use leveret_api_types::messages::MessagePage;
+use leveret_api_types::messages::{MessagePage, MessageRow};
 use leveret_api_types::rows::QueueRow;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -67,6 +67,11 @@ pub fn queue_exists(config: &Config, vhost: &str, queue: &str) -> Result<bool, S
     Ok(reply.into_body_if_found()?.is_some())
 }
 
+/// Returns the error for a queue that does not exist.
+pub fn no_queue(vhost: &str, queue: &str) -> String {
+    format!("no queue '{queue}' in vhost '{vhost}'")
+}
+
 /// Checks that a queue exists.
 ///
 /// # Errors
@@ -75,9 +80,8 @@ pub fn require_queue(config: &Config, vhost: &str, queue: &str) -> Result<(), St
     if queue_exists(config, vhost, queue)? {
         return Ok(());
     }
-    Err(format!(
-        "no queue '{queue}' in vhost '{vhost}'; check the name with `leveret ctl list_queues`, or declare the queue first"
-    ))
+    let hint = "; check the name with `leveret ctl list_queues`, or declare the queue first";
+    Err(no_queue(vhost, queue) + hint)
 }
 
 /// Reads the first line of standard input, up to `bytes_max`.
@@ -143,22 +147,16 @@ pub fn publish(
     }
 }
 
-/// Decodes the body of a message returned by the API.
-fn body_of(message: &Value) -> Vec<u8> {
-    let payload = message["payload"].as_str().unwrap_or_default();
-    match message["payload_encoding"].as_str() {
-        Some("base64") => STANDARD.decode(payload).unwrap_or_default(),
-        _ => payload.as_bytes().to_vec(),
-    }
-}
-
 /// Returns a message's body. An AMQP 1.0 string loses its section descriptor, type code and length.
-pub fn readable_body(message: &Value) -> Vec<u8> {
-    let body = body_of(message);
+pub fn readable_body(message: &MessageRow) -> Vec<u8> {
+    let body = match message.payload_encoding.as_str() {
+        "base64" => STANDARD.decode(&message.payload).unwrap_or_default(),
+        _ => message.payload.as_bytes().to_vec(),
+    };
     match &body[..] {
         [0x00, 0x53, 0x77, 0xa1, _, text @ ..]
         | [0x00, 0x53, 0x77, 0xb1, _, _, _, _, text @ ..]
-            if message["properties"]["type"] == "amqp-1.0" =>
+            if message.properties["type"] == "amqp-1.0" =>
         {
             text.to_vec()
         }
@@ -184,8 +182,7 @@ pub fn get(
     });
     require_queue(config, vhost, queue)?;
     let path = api_path(&["queues", vhost, queue, "get"]);
-    let messages = api_send(config, "POST", &path, &request)?;
-    let messages = messages.as_array().map(Vec::as_slice).unwrap_or_default();
+    let messages: Vec<MessageRow> = api_call(config, "POST", &path, &request)?;
     if messages.is_empty() {
         let path = api_path(&["queues", vhost, queue]);
         let fetch = |query: &str| {
@@ -222,7 +219,7 @@ pub fn get(
         return Err(format!("queue '{queue}' has no ready messages{hint}"));
     }
     let mut out = io::stdout().lock();
-    for message in messages {
+    for message in &messages {
         let written = out
             .write_all(&readable_body(message))
             .and_then(|()| out.write_all(b"\n"));

@@ -2,10 +2,11 @@
 
 use clap::Args;
 use leveret::config::Config;
+use leveret_api_types::messages::ChangedMessages;
 use serde_json::json;
 
-use super::ctl::client::api_path;
-use super::message::api_request;
+use super::ctl::client::{api_path, decode};
+use super::message::{api_request, no_queue};
 
 /// The arguments that select a message.
 #[derive(Debug, Args)]
@@ -34,12 +35,10 @@ pub fn change_by_key(
     let path = api_path(&["queues", vhost, queue, action]);
     let request = json!({"key": key, "delay": delay_ms});
     let body = api_request(config, "POST", &path, &request)?.into_body_if_found()?;
-    let body = body.ok_or_else(|| format!("no queue '{queue}' in vhost '{vhost}'"))?;
-    let count = &body["messages"];
-    Ok(format!(
-        "{done} {count} {}\n",
-        if count == 1 { "message" } else { "messages" }
-    ))
+    let body = body.ok_or_else(|| no_queue(vhost, queue))?;
+    let count = decode::<ChangedMessages>(&body)?.messages;
+    let plural = if count == 1 { "" } else { "s" };
+    Ok(format!("{done} {count} message{plural}\n"))
 }
 
 pub(super) fn parse_delay(text: &str) -> Result<u64, &'static str> {

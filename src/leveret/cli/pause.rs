@@ -5,7 +5,7 @@ use leveret::config::Config;
 use serde_json::json;
 
 use super::ctl::client::api_path;
-use super::message::api_request;
+use super::message::{api_request, no_queue};
 
 /// Options of `leveret pause` and `leveret resume`.
 #[derive(Debug, Args)]
@@ -26,6 +26,6 @@ pub fn set_paused(config: &Config, args: &PauseArgs, paused: bool) -> Result<Str
     let action = if paused { "pause" } else { "resume" };
     let path = api_path(&["queues", vhost, queue, action]);
     let body = api_request(config, "PUT", &path, &json!({}))?.into_body_if_found()?;
-    body.ok_or_else(|| format!("no queue '{queue}' in vhost '{vhost}'"))?;
+    body.ok_or_else(|| no_queue(vhost, queue))?;
     Ok(format!("{action}d queue '{queue}' in vhost '{vhost}'\n"))
 }

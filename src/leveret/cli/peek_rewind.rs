@@ -6,11 +6,11 @@ use clap::{Args, ValueEnum};
 use leveret::base::date_and_time;
 use leveret::base::text::percent_encode;
 use leveret::config::Config;
-use leveret_api_types::messages::{MessagePage, RewindCopy, RewindResult};
+use leveret_api_types::messages::{BrowsedMessage, MessagePage, RewindCopy, RewindResult};
 use serde_json::{Value, json};
 
-use super::ctl::client::api_path;
-use super::message::{api_call, delayed_hint, queue_exists, readable_body};
+use super::ctl::client::{api_path, decode};
+use super::message::{api_call, api_send, delayed_hint, queue_exists, readable_body};
 use super::redrive::{MessageFilterArgs, TransferArgs};
 
 /// The message states that `peek` can show.
@@ -134,20 +134,23 @@ pub fn peek(config: &Config, args: &PeekArgs) -> Result<String, String> {
     let failed = |error: io::Error| format!("standard output: {error}");
     while remaining > 0 {
         let page = format!("{path}?{query}&skip={skip}&count={remaining}");
-        let page: MessagePage = api_call(config, "GET", &page, &Value::Null)?;
+        let body = api_send(config, "GET", &page, &Value::Null)?;
+        let page: MessagePage = decode(&body)?;
         for set in page.skipped_sets.iter().filter(|_| skip == args.skip) {
             let note =
                 format!("warning: broker set {set} is unavailable, so its messages are not shown");
             writeln!(io::stderr(), "{note}").map_err(|error| format!("standard error: {error}"))?;
         }
-        for message in &page.items {
+        for (at, item) in page.items.iter().enumerate() {
             remaining = remaining.saturating_sub(1);
             if args.json {
-                writeln!(out, "{message}").map_err(failed)?;
+                // The node's own JSON includes the fields that only a newer release knows.
+                writeln!(out, "{}", body["items"][at]).map_err(failed)?;
                 continue;
             }
-            writeln!(out, "{}", summary(message)).map_err(failed)?;
-            out.write_all(&readable_body(message)).map_err(failed)?;
+            writeln!(out, "{}", summary(item)).map_err(failed)?;
+            let text = readable_body(&item.message);
+            out.write_all(&text).map_err(failed)?;
             out.write_all(b"\n").map_err(failed)?;
         }
         match page.next {
@@ -169,27 +172,24 @@ pub fn peek(config: &Config, args: &PeekArgs) -> Result<String, String> {
 }
 
 /// Formats a message's metadata as one line.
-fn summary(message: &Value) -> String {
-    let mut summary = format!(
-        "-- {}",
-        time(message["published_at"].as_u64().unwrap_or_default())
-    );
-    let mut add = |name: &str, value: &Value| match value {
-        Value::Null => {}
-        Value::String(text) => summary.push_str(&format!("  {name} {text}")),
-        value => summary.push_str(&format!("  {name} {value}")),
-    };
-    add("key", &message["routing_key"]);
-    add("id", &message["properties"]["message_id"]);
-    add("bytes", &message["payload_bytes"]);
-    add("deliveries", &message["acquired_count"]);
-    add("failed", &message["delivery_count"]);
-    add("dead-lettered", &message["reason"]);
-    add("by", &message["consumer"]["consumer_tag"]);
-    for until in ["leased_until", "visible_at", "expires_at"] {
-        if let Some(ms) = message[until].as_u64() {
-            add(&until.replace('_', " "), &json!(time(ms)));
-        }
+fn summary(item: &BrowsedMessage) -> String {
+    let id = item.message.properties["message_id"].as_str();
+    let consumer = item.consumer.clone().flatten();
+    let fields = [
+        ("key", Some(item.message.routing_key.clone())),
+        ("id", id.map(str::to_owned)),
+        ("bytes", Some(item.message.payload_bytes.to_string())),
+        ("deliveries", Some(item.acquired_count.to_string())),
+        ("failed", Some(item.delivery_count.to_string())),
+        ("dead-lettered", item.reason.clone()),
+        ("by", consumer.map(|consumer| consumer.consumer_tag)),
+        ("leased until", item.leased_until.map(time)),
+        ("visible at", item.visible_at.map(time)),
+        ("expires at", item.expires_at.map(time)),
+    ];
+    let mut summary = format!("-- {}", time(item.published_at));
+    for (name, value) in fields {
+        summary.extend(value.map(|value| format!("  {name} {value}")));
     }
     summary
 }
@@ -234,9 +234,9 @@ fn count_matching(config: &Config, args: &RewindArgs, since: u64) -> Result<(u64
     while let Some(from) = skip {
         let page = format!("{path}?{query}&skip={from}");
         let page: MessagePage = api_call(config, "GET", &page, &Value::Null)?;
-        for message in &page.items {
+        for item in &page.items {
             count += 1;
-            bytes += message["payload_bytes"].as_u64().unwrap_or_default();
+            bytes += item.message.payload_bytes;
         }
         skip = page.next;
     }

@@ -10,6 +10,7 @@ use super::client::api_path;
 use super::listing::{connections, running_nodes};
 use super::output::{CommandFailure, CommandOutput, Rows, check_passed, check_result, exit};
 use super::spec::{CTL, CommandSpec, DIAG, QUEUES, STREAMS, spec};
+use crate::cli::message::no_queue;
 
 pub static COMMANDS: &[CommandSpec] = &[
     spec(
@@ -143,8 +144,7 @@ fn change_deliveries(
     let (vhost, queue) = (call.vhost(), call.arg("queue"));
     call.banner(format!("{banner} queue '{queue}' in vhost '{vhost}' ..."));
     let changed = call.send_if_found("PUT", &api_path(&["queues", vhost, queue, action]))?;
-    let missing = || CommandFailure::unavailable(format!("no queue '{queue}' in vhost '{vhost}'"));
-    changed.ok_or_else(missing)?;
+    changed.ok_or_else(|| CommandFailure::unavailable(no_queue(vhost, queue)))?;
     Ok(CommandOutput::Nothing)
 }
 

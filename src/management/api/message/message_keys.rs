@@ -5,6 +5,7 @@ use serde_json::json;
 
 use crate::api::web::error::ApiError;
 use crate::api::{ApiResponse, Context, HandlerResult};
+use leveret_api_types::messages::ChangedMessages;
 use leveret_base::Millis;
 use leveret_base::limits::MESSAGE_DELAY_MS_MAX;
 use leveret_core::{KeyChange, KeyOutcome};
@@ -41,7 +42,7 @@ async fn change(context: &Context, vhost: &str, name: &str, change: KeyChange) -
         .change_by_key(name, &key, change)
         .await?
     {
-        KeyOutcome::Changed(messages) => Ok(ApiResponse::Json(json!({"messages": messages}))),
+        KeyOutcome::Changed(messages) => Ok(ApiResponse::Json(json!(ChangedMessages { messages }))),
         KeyOutcome::Delivered => Err(ApiError::new(
             StatusCode::CONFLICT,
             "too_late",

@@ -11,6 +11,7 @@ use crate::api::web::json as values;
 use crate::api::web::request::{JsonBody, check_short};
 use crate::api::{ApiResponse, Context, HandlerResult};
 use leveret_amqp::{Properties, RawProperties};
+use leveret_api_types::messages::MessageRow;
 use leveret_core::{FetchedMessage, SettleOutcome};
 
 /// The maximum number of messages in one get request.
@@ -158,7 +159,9 @@ pub async fn get(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
         truncate,
     };
     let property_bytes: usize = messages.iter().map(|got| got.properties.len()).sum();
-    let rows = messages.into_iter().map(move |got| row(&got, format));
+    let rows = messages
+        .into_iter()
+        .map(move |got| json!(row(&got, format)));
     if property_bytes <= RENDERED_PROPERTY_BYTES_MAX {
         return Ok(ApiResponse::Json(rows.collect()));
     }
@@ -200,16 +203,17 @@ pub fn encode_payload(whole: &[u8], format: PayloadFormat) -> (String, &'static 
 }
 
 /// Renders a message in the format of RabbitMQ's API.
-pub fn row(got: &FetchedMessage, format: PayloadFormat) -> Value {
+pub fn row(got: &FetchedMessage, format: PayloadFormat) -> MessageRow {
     let (payload, encoding) = encode_payload(&got.body, format);
-    json!({
-        "payload_bytes": got.body.len(),
-        "redelivered": got.redelivered,
-        "exchange": values::text_or_base64(&got.exchange),
-        "routing_key": values::text_or_base64(&got.routing_key),
-        "message_count": got.remaining,
-        "properties": properties_json(&got.properties),
-        "payload": payload,
-        "payload_encoding": encoding,
-    })
+    let text_or_base64 = |name: &[u8]| encode_payload(name, PayloadFormat::default()).0;
+    MessageRow {
+        exchange: text_or_base64(&got.exchange),
+        routing_key: text_or_base64(&got.routing_key),
+        redelivered: got.redelivered,
+        properties: properties_json(&got.properties),
+        payload,
+        payload_encoding: encoding.to_owned(),
+        payload_bytes: got.body.len() as u64,
+        message_count: Some(got.remaining),
+    }
 }

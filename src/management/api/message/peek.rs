@@ -5,7 +5,8 @@
 
 use std::collections::HashMap;
 
-use serde_json::{Map, Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use super::messages::{PayloadFormat, row};
 use crate::api::client::channels;
@@ -17,7 +18,7 @@ use crate::api::web::request::number;
 use crate::api::web::time_parser;
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use leveret_amqp::RawProperties;
-use leveret_api_types::messages::{MessagePage, RewindCopy, RewindResult};
+use leveret_api_types::messages::{BrowsedMessage, MessagePage, RewindCopy, RewindResult};
 use leveret_base::limits::TIME_MS_FROM;
 use leveret_base::{BrokerError, Clock, ErrorCode, QueueId, SetId, Timestamp, WallClock};
 use leveret_core::{
@@ -36,6 +37,17 @@ const BYTES_MAX: usize = 8 << 20;
 
 /// A peek request's query parameters, kept as text so that they can be forwarded to another node.
 type PeekParameters = HashMap<String, String>;
+
+/// A page of one partition, as nodes exchange it.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct PartPage {
+    items: Vec<BrowsedMessage>,
+    /// The number of messages that were skipped or scanned.
+    passed: u64,
+    ended: bool,
+    unreadable: u64,
+}
 
 fn parse_state(query: &PeekParameters, since: Timestamp) -> Result<MessageState, ApiError> {
     Ok(match query.get("state").map_or("ready", String::as_str) {
@@ -120,19 +132,17 @@ pub async fn messages(context: &Context, vhost: &str, queue: &str) -> HandlerRes
         query.insert("skip".to_owned(), skip.to_string());
         let count = selection.count - items.len();
         query.insert("count".to_owned(), count.to_string());
-        let mut page = read_part(context, &record, set, &query).await?;
-        let passed = page["passed"].as_u64().unwrap_or_default();
-        unreadable += page["unreadable"].as_u64().unwrap_or_default();
-        if let Value::Array(mut more) = page["items"].take() {
-            // The broker set and the position together identify a message in the queue.
-            more.iter_mut().for_each(|item| item["set"] = json!(set.0));
-            items.extend(more);
+        let page = read_part(context, &record, set, &query).await?;
+        unreadable += page.unreadable;
+        for mut item in page.items {
+            item.set = Some(set.0);
+            items.push(item);
         }
-        if page["ended"] != true {
-            next = Some(before + passed);
+        if !page.ended {
+            next = Some(before + page.passed);
             break;
         }
-        (skip, before) = (skip.saturating_sub(passed), before + passed);
+        (skip, before) = (skip.saturating_sub(page.passed), before + page.passed);
     }
     resolve_holders(context, &record, &mut items).await;
     let unreadable = (unreadable > 0).then_some(unreadable);
@@ -166,58 +176,60 @@ async fn read_part(
     record: &QueueRecord,
     set: SetId,
     query: &PeekParameters,
-) -> Result<Value, ApiError> {
+) -> Result<PartPage, ApiError> {
     check_available(context, record, set)?;
+    let unavailable = |reason: Option<String>| {
+        let silent = "the queue's broker set is not responding; it may have lost quorum";
+        ApiError::unavailable(reason.as_deref().unwrap_or(silent))
+    };
     let cluster = &context.node().cluster;
+    let is_local = cluster
+        .set(set)
+        .is_some_and(|handle| handle.is_on_this_node());
+    if is_local {
+        let page = local_page(&context.api, set, record.id, query).await;
+        return page.map_err(unavailable);
+    }
     let request = NodeQuery::Messages {
         set: set.0,
         queue: record.id.0,
         asked: query.clone(),
     };
-    let is_local = cluster
-        .set(set)
-        .is_some_and(|handle| handle.is_on_this_node());
-    let response = match is_local {
-        true => read_local_part(&context.api, set, record.id, query).await,
-        false => {
-            let unreachable = cluster.monitor().unreachable_nodes();
-            let members = cluster.topology().read(|topology| {
-                let set = topology.members().set(set);
-                set.map_or_else(Vec::new, |set| set.members.clone())
-            });
-            let mut response = Value::Null;
-            for member in members
-                .iter()
-                .filter(|member| !unreachable.contains_key(*member))
-            {
-                if let Some(reply) = peers::query_peer(context, *member, &request).await
-                    && !reply.is_null()
-                {
-                    response = reply;
-                    if response.is_object() {
-                        break;
-                    }
-                }
-            }
-            response
+    let unreachable = cluster.monitor().unreachable_nodes();
+    let mut members = cluster.topology().read(|topology| {
+        let set = topology.members().set(set);
+        set.map_or_else(Vec::new, |set| set.members.clone())
+    });
+    members.retain(|member| !unreachable.contains_key(member));
+    let mut reason = None;
+    for member in members {
+        let reply = peers::query_peer(context, member, &request).await;
+        if let Some(Value::String(text)) = reply {
+            reason = Some(text);
+        } else if let Some(Ok(page)) = reply.map(serde_json::from_value::<PartPage>) {
+            return Ok(page);
         }
-    };
-    match response {
-        Value::Object(page) => Ok(Value::Object(page)),
-        Value::String(reason) => Err(ApiError::unavailable(&reason)),
-        _ => Err(ApiError::unavailable(
-            "the queue's broker set is not responding; it may have lost quorum",
-        )),
     }
+    Err(unavailable(reason))
 }
 
-/// Reads a page from a local partition, for this node or a peer. On failure, it returns the reason or null.
+/// Reads a page from a local partition for a peer. On failure, it returns the reason or null.
 pub async fn read_local_part(
     api: &Api,
     set: SetId,
     queue: QueueId,
     query: &PeekParameters,
 ) -> Value {
+    let page = local_page(api, set, queue, query).await;
+    page.map_or_else(|reason| json!(reason), |page| json!(page))
+}
+
+async fn local_page(
+    api: &Api,
+    set: SetId,
+    queue: QueueId,
+    query: &PeekParameters,
+) -> Result<PartPage, Option<String>> {
     let cluster = &api.node.cluster;
     let record = cluster
         .topology()
@@ -229,18 +241,18 @@ pub async fn read_local_part(
             && !(config.groups || config.fair || config.limits.group.is_set())
     });
     let (Ok(selection), Ok(format)) = (parse_query(query, in_order), parse_format(query)) else {
-        return Value::Null;
+        return Err(None);
     };
-    match peek_local(&api.node, set, queue, &selection).await {
-        Ok(page) => json!({
-            "items": page.messages.iter().map(|found| item(found, &selection, format)).collect::<Vec<_>>(),
-            "passed": page.next_offset,
-            "ended": page.ended,
-            "unreadable": page.unreadable,
-        }),
-        Err(error) if error.code == leveret_base::ErrorCode::ResourceError => json!(error.text),
-        Err(_) => Value::Null,
-    }
+    let page = peek_local(&api.node, set, queue, &selection)
+        .await
+        .map_err(|error| (error.code == ErrorCode::ResourceError).then_some(error.text))?;
+    let render = |found| item(found, selection.state, format);
+    Ok(PartPage {
+        items: page.messages.iter().map(render).collect(),
+        passed: page.next_offset,
+        ended: page.ended,
+        unreadable: page.unreadable,
+    })
 }
 
 fn parse_format(query: &PeekParameters) -> Result<PayloadFormat, ApiError> {
@@ -259,7 +271,7 @@ fn parse_format(query: &PeekParameters) -> Result<PayloadFormat, ApiError> {
     })
 }
 
-fn item(found: &PeekedMessage, selection: &PeekQuery, format: PayloadFormat) -> Value {
+fn item(found: &PeekedMessage, state: MessageState, format: PayloadFormat) -> BrowsedMessage {
     let (message, seen) = (&found.message, &found.seen);
     let got = FetchedMessage {
         redelivered: seen.acquired > 0,
@@ -269,48 +281,35 @@ fn item(found: &PeekedMessage, selection: &PeekQuery, format: PayloadFormat) -> 
         body: message.body.clone(),
         remaining: 0,
     };
-    let mut item = row(&got, format);
-    let Some(fields) = item.as_object_mut() else {
-        return item;
+    let mut item = BrowsedMessage {
+        message: row(&got, format),
+        position: format!("{}.{}", seen.first.index(), seen.first.slot()),
+        published_at: found.published.0,
+        acquired_count: seen.acquired,
+        delivery_count: seen.failed,
+        reason: seen.death.map(death_reason).map(str::to_owned),
+        holder: seen.holder.map(|(consumer, _)| consumer.0),
+        ..BrowsedMessage::default()
     };
-    fields.remove("message_count");
-    let until = match selection.state {
-        MessageState::Leased => "leased_until",
-        MessageState::Delayed => "visible_at",
-        _ => "expires_at",
-    };
-    let more = [
-        (
-            "position",
-            json!(format!("{}.{}", seen.first.index(), seen.first.slot())),
-        ),
-        ("published_at", json!(found.published.0)),
-        ("acquired_count", json!(seen.acquired)),
-        ("delivery_count", json!(seen.failed)),
-        (until, json!(seen.until.map(|until| until.0))),
-        ("holder", json!(seen.holder.map(|(consumer, _)| consumer.0))),
-        ("reason", json!(seen.death.map(death_reason))),
-    ];
-    let more = more.into_iter().filter(|(_, value)| !value.is_null());
-    fields.extend(more.map(|(name, value)| (name.to_owned(), value)));
+    item.message.message_count = None;
+    let until = seen.until.map(|until| until.0);
+    match state {
+        MessageState::Leased => item.leased_until = until,
+        MessageState::Delayed => item.visible_at = until,
+        _ => item.expires_at = until,
+    }
     item
 }
 
 /// Replaces each holder ID with the consumer's details, if the consumer still exists.
-async fn resolve_holders(context: &Context, record: &QueueRecord, items: &mut [Value]) {
-    let held = items.iter().any(|item| item["holder"].is_u64());
-    let holders = match held {
-        true => channels::consumers_by_id(context, record).await,
-        false => Map::new(),
-    };
+async fn resolve_holders(context: &Context, record: &QueueRecord, items: &mut [BrowsedMessage]) {
+    if items.iter().all(|item| item.holder.is_none()) {
+        return;
+    }
+    let holders = channels::consumers_by_id(context, record).await;
+    let find = |id: u64| serde_json::from_value(holders.get(&id.to_string())?.clone()).ok();
     for item in items {
-        let Some(fields) = item.as_object_mut() else {
-            continue;
-        };
-        if let Some(holder) = fields.remove("holder") {
-            let consumer = holders.get(&holder.to_string());
-            fields.insert("consumer".to_owned(), consumer.cloned().unwrap_or_default());
-        }
+        item.consumer = item.holder.take().map(find);
     }
 }
 
@@ -375,7 +374,7 @@ pub(crate) async fn oldest(context: &Context, record: &QueueRecord) -> Option<Ti
     let (query, mut oldest) = (PeekParameters::from(query), None::<u64>);
     for set in context.node().usable_sets(record) {
         let page = read_part(context, record, set, &query).await.ok()?;
-        let published = page["items"][0]["published_at"].as_u64();
+        let published = page.items.first().map(|item| item.published_at);
         oldest = [oldest, published].into_iter().flatten().min();
     }
     oldest.map(Timestamp)
@@ -396,8 +395,7 @@ async fn count_retained(
     let query = query.map(|(name, value)| (name.to_owned(), value)).into();
     let mut total = 0;
     for set in record.sets() {
-        let page = read_part(context, record, set, &query).await?;
-        total += page["passed"].as_u64().unwrap_or_default();
+        total += read_part(context, record, set, &query).await?.passed;
     }
     Ok(total)
 }

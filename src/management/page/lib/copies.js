@@ -9,8 +9,9 @@ import { destinationField, requireQueue } from './queue.js';
 
 /**
  * @param {import('./page.js').Page} page
- * @param {{ vhost: string, name: string, loadFull: (item: any) => Promise<any> }} from `loadFull` reads a message with its full body
- * @returns {(items: any[]) => Promise<boolean>} prompts for the destination, and resolves to true if all messages were copied
+ * @param {{ vhost: string, name: string, loadFull: (item: BrowsedMessage) => Promise<BrowsedMessage> }} from
+ *   `loadFull` reads a message with its full body
+ * @returns {(items: BrowsedMessage[]) => Promise<boolean>} prompts for the destination, and resolves to true if all messages were copied
  */
 export const messageCopier =
   (page, { vhost, name, loadFull }) =>

@@ -8,12 +8,7 @@ import { args, badge, facts } from './components.js';
 import { amqp10String, base64, bytesOf, gzip, pretty, textOf, gunzip } from './payload.js';
 import { templates } from './templates.js';
 
-/**
- * @typedef {{ payload: string, payload_encoding: string, payload_bytes: number, properties?: any, exchange: string, routing_key: string,
- *   redelivered?: boolean }} Message
- */
-
-/** Shows a message of `POST …/get` or of `leveret/…/messages`. @param {Message} message @param {number | string} key */
+/** Shows a message of `POST …/get` or of `leveret/…/messages`. @param {MessageRow} message @param {number | string} key */
 export function messageCard(message, key) {
   const { headers, ...properties } = Array.isArray(message.properties) ? { headers: {} } : (message.properties ?? {});
   const { text, note } = readable(message);
@@ -32,7 +27,7 @@ export function messageCard(message, key) {
   );
 }
 
-/** The payload, pretty-printed if it is JSON, and a note on its encoding. @param {Message} message */
+/** The payload, pretty-printed if it is JSON, and a note on its encoding. @param {MessageRow} message */
 function readable(message) {
   const string = amqp10String(message);
   if (!string && message.payload_encoding === 'base64') return { text: message.payload, note: ', shown as base64' };
@@ -70,7 +65,7 @@ export const publishedHeaders = (headers = {}) => Object.fromEntries(Object.entr
 
 /**
  * Converts a message to initial values for the publish form.
- * @param {Message} message
+ * @param {MessageRow} message
  * @returns {Promise<Record<string, any>>}
  */
 export async function toFormValues(message) {

@@ -8,7 +8,7 @@ import { moveCounterField } from './transfer.js';
 import { destinationField, requireQueue, mayPublish } from './queue.js';
 import { deathHistory } from './viewer.js';
 
-/** Whether the broker can remove this message individually, which requires its broker set and position. @param {any} item */
+/** Whether the broker can remove this message individually, which requires its set and position. @param {BrowsedMessage} item */
 export const isAddressable = (item) => item.set !== undefined;
 
 /**
@@ -18,7 +18,7 @@ export const isAddressable = (item) => item.set !== undefined;
 export function selectionActions(page, { vhost, name, reload }) {
   /**
    * Applies an action and reports the result in toasts.
-   * @param {any[]} items
+   * @param {BrowsedMessage[]} items
    * @param {Record<string, string | boolean>} request
    * @param {string} done
    */
@@ -43,7 +43,7 @@ export function selectionActions(page, { vhost, name, reload }) {
     }
   };
 
-  /** @param {any[]} items */
+  /** @param {BrowsedMessage[]} items */
   async function remove(items) {
     const countText = plural(items.length, 'message');
     const text = h(
@@ -55,7 +55,7 @@ export function selectionActions(page, { vhost, name, reload }) {
     return reportErrors(() => act(items, { action: 'delete' }, 'deleted'));
   }
 
-  /** @param {any[]} items */
+  /** @param {BrowsedMessage[]} items */
   async function move(items) {
     const title = `Move ${plural(items.length, 'message')}`;
     let moved = false;
@@ -79,9 +79,9 @@ export function selectionActions(page, { vhost, name, reload }) {
     return moved;
   }
 
-  /** Redrives each message to the queue that last dead-lettered it. @param {any[]} items */
+  /** Redrives each message to the queue that last dead-lettered it. @param {BrowsedMessage[]} items */
   async function redrive(items) {
-    /** @type {Map<string, any[]>} */
+    /** @type {Map<string, BrowsedMessage[]>} */
     const bySourceQueue = new Map();
     for (const item of items) {
       const queue = deathHistory(item)[0]?.queue;
@@ -115,7 +115,7 @@ export function selectionActions(page, { vhost, name, reload }) {
       { label: 'Redrive…', run: redrive, allowed: () => mayPublish(page, vhost) },
       { label: 'Delete…', danger: true, run: remove },
     ],
-    /** Deletes a message after its edited copy has been published. @param {any} item */
+    /** Deletes a message after its edited copy has been published. @param {BrowsedMessage} item */
     deleteOriginal: (item) => act([item], { action: 'delete' }, 'replaced'),
   };
 }

@@ -10,16 +10,16 @@ import { bytesOf, payloadView } from './payload.js';
 
 /** @typedef {import('./page.js').Page} Page */
 
-/** @param {any} message @returns {Record<string, any>} */
+/** @param {BrowsedMessage} message @returns {Record<string, any>} */
 export const headersOf = (message) => message.properties.headers ?? {};
 
-/** @param {any} message */
+/** @param {BrowsedMessage} message */
 export const consumerOf = ({ consumer }) =>
   consumer?.channel_details?.name
     ? link(channelRoute(consumer.channel_details), consumer.consumer_tag)
     : (consumer?.consumer_tag ?? 'disconnected');
 
-/** The entries of a message's x-death header, most recent first. @param {any} message @returns {any[]} */
+/** The entries of a message's x-death header, most recent first. @param {BrowsedMessage} message @returns {any[]} */
 export const deathHistory = (message) => {
   const list = headersOf(message)['x-death'];
   return Array.isArray(list) ? list.filter((one) => one && typeof one === 'object') : [];
@@ -28,10 +28,11 @@ export const deathHistory = (message) => {
 /**
  * Opens the viewer at `item`. The user can step through `items`.
  * @param {Page} page
- * @param {{ vhost: string, name: string, loadFull: (item: any) => Promise<any>, deleteOriginal?: (item: any) => Promise<unknown> }} context
+ * @param {{ vhost: string, name: string, loadFull: (item: BrowsedMessage) => Promise<BrowsedMessage>,
+ *   deleteOriginal?: (item: BrowsedMessage) => Promise<unknown> }} context
  *   `deleteOriginal` deletes a message after its edited copy is published, if the broker supports that
- * @param {any[]} items
- * @param {any} item
+ * @param {BrowsedMessage[]} items
+ * @param {BrowsedMessage} item
  */
 export function viewer(page, { vhost, name, loadFull, deleteOriginal }, items, item) {
   let at = Math.max(0, items.indexOf(item));
@@ -46,7 +47,6 @@ export function viewer(page, { vhost, name, loadFull, deleteOriginal }, items, i
   const show = async (next) => {
     at = next;
     const truncated = items[at];
-    /** @type {any} */
     let message = truncated;
     let failure = '';
     try {
@@ -159,8 +159,8 @@ export function viewer(page, { vhost, name, loadFull, deleteOriginal }, items, i
 
 /**
  * @param {Page} page
- * @param {{ vhost: string, name: string, deleteOriginal?: (item: any) => Promise<unknown> }} context
- * @param {any} message
+ * @param {{ vhost: string, name: string, deleteOriginal?: (item: BrowsedMessage) => Promise<unknown> }} context
+ * @param {BrowsedMessage} message
  * @param {Record<string, any>} initial
  */
 function edit(page, { vhost, name, deleteOriginal }, message, initial) {
@@ -181,7 +181,7 @@ function edit(page, { vhost, name, deleteOriginal }, message, initial) {
   ]);
 }
 
-/** @param {any} message */
+/** @param {BrowsedMessage} message */
 function save(message) {
   const type = message.properties.content_type ?? 'application/octet-stream';
   const gzipSuffix = message.properties.content_encoding === 'gzip' ? '.gz' : '';
@@ -194,7 +194,7 @@ function save(message) {
  * Builds a curl command that publishes the same message. curl prompts for the password. After an OAuth 2 login, the command takes
  * a token from the variable `TOKEN`.
  * @param {string} vhost
- * @param {any} message
+ * @param {BrowsedMessage} message
  * @param {string} user
  */
 function curlCommand(vhost, message, user) {

@@ -58,7 +58,7 @@ function browse(page) {
   const filtered = Object.keys(filters).length > 0;
   /**
    * The result of the last search. Automatic refreshes keep it, so that rows do not move while the user reads them.
-   * @type {{ items: any[], next: number | null, scanned: number, at: number, unreadable: number, skipped: number[] } | null}
+   * @type {{ items: BrowsedMessage[], next: number | null, scanned: number, at: number, unreadable: number, skipped: number[] } | null}
    */
   let found = null;
   /** Increases when `found` is discarded, so that a read that began earlier is discarded too. */
@@ -74,11 +74,12 @@ function browse(page) {
     const from = Number(parameters.skip) || 0;
     let [next, unreadable] = [from, 0];
     for (;;) {
+      /** @type {MessagePage} */
       const response = await page.api.get(where, { state: state[0], ...filters, count, skip: next, truncate: TRUNCATE_AT });
       unreadable += response.unreadable ?? 0;
       // A request can scan many messages without a match, so continue for up to 3 seconds.
       if (response.items.length > 0 || response.next === null || Date.now() - startedAt > 3000) {
-        const items = response.items.map((/** @type {any} */ item) => ({ ...item, name: item.position }));
+        const items = response.items.map((item) => ({ ...item, name: item.position }));
         return {
           items,
           next: response.next,
@@ -101,15 +102,16 @@ function browse(page) {
     return page.refresh();
   };
 
-  /** Loads a message with its full body. @param {any} item */
+  /** Loads a message with its full body. @param {BrowsedMessage & { isFull?: boolean }} item */
   async function loadFull(item) {
     if (item.isFull || item.payload_bytes <= TRUNCATE_AT) return item;
     const { published_at: since, position } = item;
     // Search by publish time. The message may be gone, so limit the number of pages.
     for (let [skip, pages] = [0, 0]; pages < 5; pages += 1) {
       const query = { state: state[0], since, until: since, count: 1000, truncate: item.payload_bytes, skip };
+      /** @type {MessagePage} */
       const { items, next } = await page.api.get(where, query);
-      const same = items.find((/** @type {any} */ one) => one.position === position);
+      const same = items.find((one) => one.position === position);
       if (same) return same;
       if (next === null) break;
       skip = next;
@@ -122,9 +124,10 @@ function browse(page) {
     const items = [];
     let size = 0;
     for (let skip = 0; ;) {
+      /** @type {MessagePage} */
       const response = await page.api.get(where, { state: state[0], ...filters, count: 1000, skip, truncate: COPIED_BYTES_MAX });
-      items.push(...response.items.map((/** @type {any} */ item) => ({ ...item, isFull: true })));
-      size += response.items.reduce((/** @type {number} */ sum, /** @type {any} */ one) => sum + one.payload_bytes, 0);
+      items.push(...response.items.map((item) => ({ ...item, isFull: true })));
+      size += response.items.reduce((sum, one) => sum + one.payload_bytes, 0);
       if (items.length > COPIED_MAX || size > COPIED_BYTES_MAX)
         throw new Error(
           `Cannot copy more than ${number(COPIED_MAX)} messages or ${bytes(COPIED_BYTES_MAX)} at once. ` +
@@ -142,6 +145,7 @@ function browse(page) {
   async function countMatches() {
     const startedAt = Date.now();
     for (let [skip, sum] = [0, 0]; ;) {
+      /** @type {MessagePage} */
       const { items, next } = await page.api.get(where, { ...filters, count: 1000, skip, truncate: 0 });
       sum += items.length;
       if (next === null || Date.now() - startedAt > 3000) return describeCount(sum, next === null);
@@ -150,7 +154,7 @@ function browse(page) {
   }
 
   const selection = selectionActions(page, { vhost, name, reload });
-  /** Whether the broker can remove this message individually. Unacknowledged and consumed messages cannot be removed. @param {any} item */
+  /** Whether the broker can remove this message individually. It cannot if it is unacked or consumed. @param {BrowsedMessage} item */
   const isRemovable = (item) => isAddressable(item) && type !== 'stream' && ['ready', 'delayed'].includes(state[0]);
   /** @type {import('../lib/table.js').Action[]} */
   const actions = [{ label: 'Copy…', run: copyTo, allowed: () => page.may('write', vhost) }];
@@ -173,7 +177,7 @@ function browse(page) {
   const copyAll = async () => {
     reading = true;
     page.refresh();
-    /** @type {any[]} */
+    /** @type {BrowsedMessage[]} */
     let items = [];
     await act(async () => (items = await loadAllMatches()));
     reading = false;
@@ -315,7 +319,7 @@ function filterForm(parameters, go) {
   return root;
 }
 
-/** The start of the payload, on one line. @param {any} message */
+/** The start of the payload, on one line. @param {BrowsedMessage} message */
 function preview(message) {
   const start = { ...message, payload: message.payload.slice(0, 400) };
   const text = textOf(amqp10String(start) ?? bytesOf(start));
@@ -324,7 +328,7 @@ function preview(message) {
 
 /**
  * @param {Page} page @param {string} state @param {() => number} now
- * @param {{ show: (row: any) => void, actions: import('../lib/table.js').Action[] }} handlers
+ * @param {{ show: (row: BrowsedMessage) => void, actions: import('../lib/table.js').Action[] }} handlers
  */
 function messageTable(page, state, now, { show, actions }) {
   /** @param {string} name @returns {Column} */
@@ -418,7 +422,7 @@ function messageTable(page, state, now, { show, actions }) {
     actions,
   });
   return {
-    /** @param {any[]} items */
+    /** @param {BrowsedMessage[]} items */
     show(items) {
       const names = new Set(items.flatMap((item) => Object.keys(headersOf(item))));
       for (const name of [...names].sort()) if (!columns.some((column) => column.id === `header ${name}`)) columns.push(header(name));
@@ -432,7 +436,7 @@ function messageTable(page, state, now, { show, actions }) {
 
 /**
  * The properties that distinguish messages, identifying ones first. Properties that most messages share are omitted.
- * @param {any} message
+ * @param {BrowsedMessage} message
  */
 const distinctiveProperties = ({ properties }) => {
   const { message_id, type, correlation_id, ...rest } = without(properties, 'headers', 'delivery_mode', 'content_type');
