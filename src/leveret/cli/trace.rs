@@ -8,8 +8,8 @@ use clap::Args;
 use leveret::base::text::percent_encode;
 use leveret::base::{TimeFormat, UtcTime};
 use leveret::config::Config;
-use leveret_api_types::messages::TracePage;
-use serde_json::Value;
+use leveret_api_types::trace::{TraceEvent, TracePage};
+use serde_json::{Value, json};
 
 use super::ctl::client::{api_path, decode};
 use super::message::api_request;
@@ -121,7 +121,7 @@ pub fn trace(config: &Config, args: TraceArgs) -> Result<String, String> {
             }
             for event in events {
                 match args.json {
-                    true => writeln!(out, "{event}"),
+                    true => writeln!(out, "{}", json!(event)),
                     false => writeln!(out, "{}", line(event, !per_message)),
                 }
                 .map_err(failed)?;
@@ -150,14 +150,14 @@ pub fn trace(config: &Config, args: TraceArgs) -> Result<String, String> {
 }
 
 /// Groups events by message, in order of first appearance. Without `per_message`, returns all events as one group.
-fn by_message(events: &[Value], per_message: bool) -> Vec<(&str, Vec<&Value>)> {
+fn by_message(events: &[TraceEvent], per_message: bool) -> Vec<(&str, Vec<&TraceEvent>)> {
     if !per_message {
         return vec![("", events.iter().collect())];
     }
-    let mut timelines: Vec<(&str, Vec<&Value>)> = Vec::new();
+    let mut timelines: Vec<(&str, Vec<&TraceEvent>)> = Vec::new();
     let mut indexes = BTreeMap::new();
     for event in events {
-        let uid = event["uid"].as_str().unwrap_or_default();
+        let uid = text(&event.uid);
         let index = *indexes.entry(uid).or_insert_with(|| {
             timelines.push((uid, Vec::new()));
             timelines.len() - 1
@@ -167,9 +167,9 @@ fn by_message(events: &[Value], per_message: bool) -> Vec<(&str, Vec<&Value>)> {
     timelines
 }
 
-fn title(uid: &str, events: &[&Value]) -> String {
-    let with_properties = events.iter().find(|event| event["properties"].is_object());
-    let properties = with_properties.map(|event| &event["properties"]);
+fn title(uid: &str, events: &[&TraceEvent]) -> String {
+    let with_properties = events.iter().find(|event| event.properties.is_object());
+    let properties = with_properties.map(|event| &event.properties);
     let mut title = uid.to_owned();
     for (name, words) in [
         ("message_id", "message id"),
@@ -186,45 +186,47 @@ fn time(ms: u64) -> String {
     UtcTime(Duration::from_millis(ms), TimeFormat::PlainMillis).to_string()
 }
 
+fn text(field: &Option<String>) -> &str {
+    field.as_deref().unwrap_or_default()
+}
+
 /// Describes an event in one line.
-fn line(event: &Value, with_uid: bool) -> String {
-    let text = |name: &str| event[name].as_str().unwrap_or_default();
-    let labelled = |label: &str, name: &str| match text(name) {
+fn line(event: &TraceEvent, with_uid: bool) -> String {
+    let labelled = |label: &str, field: &Option<String>| match text(field) {
         "" => String::new(),
         text => format!(" {label} {text}"),
     };
-    let actor = format!("{}{}", labelled("by", "user"), labelled("at", "connection"));
-    let exchange_text = match text("exchange") {
+    let actor = labelled("by", &event.user) + labelled("at", &event.connection).as_str();
+    let exchange_text = match text(&event.exchange) {
         "" => "the default exchange".to_owned(),
         exchange => format!("exchange {exchange}"),
     };
-    let queues = event["queues"].as_array().into_iter().flatten();
-    let queues: Vec<&str> = queues.filter_map(Value::as_str).collect();
+    let queues = event.queues.as_deref().unwrap_or_default();
     let routed_to = match queues.is_empty() {
         true => "no queue".to_owned(),
         false => queues.join(", "),
     };
     let sent = format!(
         "to {exchange_text} with key '{}', routed to {routed_to}",
-        text("routing_key")
+        text(&event.routing_key)
     );
-    let queue = text("queue");
-    let description = match text("event") {
+    let queue = text(&event.queue);
+    let description = match event.event.as_str() {
         "published" => format!("published{actor} {sent}"),
         "returned" => "returned to its publisher".to_owned(),
-        "refused" => format!("refused{}", labelled(":", "reason")),
+        "refused" => format!("refused{}", labelled(":", &event.reason)),
         "delivered" => {
-            let again = if event["redelivered"] == true {
+            let again = if event.redelivered == Some(true) {
                 " again"
             } else {
                 ""
             };
-            let until = match event["leased_until"].as_u64() {
+            let until = match event.leased_until {
                 Some(until) => format!(", leased until {}", time(until)),
                 None => String::new(),
             };
             let actor = actor.replacen(" by ", " to ", 1);
-            let tag = labelled("as consumer", "consumer_tag");
+            let tag = labelled("as consumer", &event.consumer_tag);
             format!("delivered{again} from {queue}{actor}{tag}{until}")
         }
         "acked" => format!("acked in {queue}"),
@@ -235,12 +237,15 @@ fn line(event: &Value, with_uid: bool) -> String {
             format!("visible again in {queue}: its consumer, channel or connection ended")
         }
         "extended" => {
-            let until = event["leased_until"].as_u64().map(time).unwrap_or_default();
+            let until = event.leased_until.map(time).unwrap_or_default();
             format!("leased until {until} in {queue}")
         }
-        "dead-lettered" => format!("dead-lettered from {queue} ({}) {sent}", text("reason")),
+        "dead-lettered" => format!(
+            "dead-lettered from {queue} ({}) {sent}",
+            text(&event.reason)
+        ),
         "read" => format!("retained copy read from {queue}{actor}"),
-        "rewound" if text("reason") == "undo" => format!("rewind of {queue} undone{actor}"),
+        "rewound" if text(&event.reason) == "undo" => format!("rewind of {queue} undone{actor}"),
         "moved" => format!("{queue} was moved to another broker set"),
         "rewound" => format!("{queue} was rewound{actor}"),
         "purged" => format!("{queue} was purged{actor}"),
@@ -249,14 +254,10 @@ fn line(event: &Value, with_uid: bool) -> String {
         other => other.to_owned(),
     };
     let uid = if with_uid {
-        labelled(" ", "uid")
+        labelled(" ", &event.uid)
     } else {
         String::new()
     };
-    let at = event["time"].as_u64().unwrap_or_default();
-    format!(
-        "{}  {description}{}{uid}",
-        time(at),
-        labelled(" on", "node")
-    )
+    let node = labelled(" on", &event.node);
+    format!("{}  {description}{node}{uid}", time(event.time))
 }

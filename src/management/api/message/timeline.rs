@@ -5,10 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
-
-use super::trace::time;
-use crate::api::web::json::elements;
+use leveret_api_types::trace::TraceEvent;
 use leveret_base::Timestamp;
 
 /// An event may be recorded up to this many milliseconds after it happened.
@@ -37,30 +34,39 @@ struct QueuedMessage {
 /// Keyed by message ID and queue name.
 type QueuedMessages = BTreeMap<(String, String), QueuedMessage>;
 
-fn text(event: &Value, key: &str) -> String {
-    event[key].as_str().unwrap_or_default().to_owned()
+fn implied(kind: &str, time: u64, (uid, queue): &(String, String)) -> TraceEvent {
+    TraceEvent {
+        time,
+        event: kind.to_owned(),
+        uid: Some(uid.clone()),
+        queue: Some(queue.clone()),
+        implied: Some(true),
+        ..TraceEvent::default()
+    }
 }
 
-fn implied(kind: &str, at: u64, (uid, queue): &(String, String)) -> Value {
-    json!({"time": at, "event": kind, "uid": uid, "queue": queue, "implied": true})
+/// Returns a copy of a queue-level event for the timeline of one message.
+fn attributed(event: &TraceEvent, uid: &str) -> TraceEvent {
+    TraceEvent {
+        uid: Some(uid.to_owned()),
+        ..event.clone()
+    }
 }
 
 /// Returns the queues that a publish event routes a message to, with its expiry time in each.
-fn arrivals(event: &Value) -> Vec<(String, QueuedMessage)> {
-    let at = time(event);
-    let properties = &event["properties"];
+fn arrivals(event: &TraceEvent) -> Vec<(String, QueuedMessage)> {
+    let (at, properties) = (event.time, &event.properties);
     let headers = &properties["headers"];
     // Only the queue knows when a delayed message became visible.
     let delayed = !headers["x-delay"].is_null() || !headers["x-deliver-at"].is_null();
     let message_ttl = properties["expiration"]
         .as_str()
         .and_then(|ms| ms.parse::<u64>().ok());
-    let queues = elements(&event["queues"]);
     let message = |queue: &str| {
-        let queue_ttl = event["message_ttl"][queue].as_u64();
+        let queue_ttl = event.message_ttl.as_ref().and_then(|ttls| ttls.get(queue));
         let ttl = message_ttl
             .into_iter()
-            .chain(queue_ttl)
+            .chain(queue_ttl.copied())
             .min()
             .filter(|_| !delayed);
         QueuedMessage {
@@ -74,26 +80,27 @@ fn arrivals(event: &Value) -> Vec<(String, QueuedMessage)> {
             rewound: false,
         }
     };
-    let queues = queues.filter_map(Value::as_str);
+    let queues = event.queues.iter().flatten();
     queues
-        .map(|queue| (queue.to_owned(), message(queue)))
+        .map(|queue| (queue.clone(), message(queue)))
         .collect()
 }
 
 /// Returns the events in time order, with inferred events added. Pass `now` if `events` is complete, to also infer events after the last
 /// one.
-pub fn timeline(events: Vec<Value>, now: Option<Timestamp>) -> Vec<Value> {
+pub fn timeline(events: Vec<TraceEvent>, now: Option<Timestamp>) -> Vec<TraceEvent> {
     let (mut timeline, mut messages) = (Vec::with_capacity(events.len()), QueuedMessages::new());
     for event in events {
-        let (uid, queue) = (text(&event, "uid"), text(&event, "queue"));
+        let uid = event.uid.clone().unwrap_or_default();
+        let queue = event.queue.clone().unwrap_or_default();
         if uid.is_empty() {
             apply_queue_event(&event, &queue, &mut messages, &mut timeline);
             continue;
         }
-        let (at, key) = (time(&event), (uid.clone(), queue));
-        let next = match event["event"].as_str().unwrap_or_default() {
+        let (at, key) = (event.time, (uid.clone(), queue));
+        let next = match event.event.as_str() {
             "delivered" => {
-                let until = event["leased_until"].as_u64();
+                let until = event.leased_until;
                 if let Some(QueuedMessage {
                     state:
                         State::Leased {
@@ -105,13 +112,13 @@ pub fn timeline(events: Vec<Value>, now: Option<Timestamp>) -> Vec<Value> {
                 {
                     timeline.push(implied("lease-expired", *before, &key));
                 }
-                match event["lease"].is_string() {
+                match event.lease.is_some() {
                     true => Some(State::Leased { until }),
                     false => Some(State::Gone),
                 }
             }
             "extended" => Some(State::Leased {
-                until: event["leased_until"].as_u64(),
+                until: event.leased_until,
             }),
             "requeued" | "released" => Some(State::Waiting { since: at }),
             "acked" | "rejected" | "settled" | "dead-lettered" => Some(State::Gone),
@@ -128,7 +135,7 @@ pub fn timeline(events: Vec<Value>, now: Option<Timestamp>) -> Vec<Value> {
             message.visible_by = message.visible_by.min(at);
             message.rewound = false;
         }
-        if event["event"] == "refused" {
+        if event.event == "refused" {
             // A refused message may be in some of its queues, but the trace does not show which.
             let messages = messages.iter_mut().filter(|((of, _), _)| *of == uid);
             messages.for_each(|(_, message)| message.expires = None);
@@ -142,34 +149,30 @@ pub fn timeline(events: Vec<Value>, now: Option<Timestamp>) -> Vec<Value> {
             timeline.extend(implied_events(key, message, now.0));
         }
     }
-    timeline.sort_by_key(time);
+    timeline.sort_by_key(|event| event.time);
     timeline
 }
 
 /// Applies a queue-level event, and copies it to the timeline of each message that it affected.
 fn apply_queue_event(
-    event: &Value,
+    event: &TraceEvent,
     queue: &str,
     messages: &mut QueuedMessages,
-    timeline: &mut Vec<Value>,
+    timeline: &mut Vec<TraceEvent>,
 ) {
-    let purged = event["event"] == "purged";
-    if event["event"] == "moved" {
+    let purged = event.event == "purged";
+    if event.event == "moved" {
         // Ready messages move with the queue. Leased messages move if they are requeued.
         let in_queue = messages.iter().filter(|((_, of), _)| of == queue);
         let in_queue = in_queue.filter(|(_, message)| message.state != State::Gone);
-        timeline.extend(in_queue.map(|((uid, _), _)| {
-            let mut event = event.clone();
-            event["uid"] = json!(uid);
-            event
-        }));
+        timeline.extend(in_queue.map(|((uid, _), _)| attributed(event, uid)));
         return;
     }
-    if !purged && event["messages"] == 0 {
+    if !purged && event.messages == Some(0) {
         return;
     }
-    let undone = event["reason"] == "undo";
-    let first = event["first_published_at"].as_u64().unwrap_or_default();
+    let undone = event.reason.as_deref() == Some("undo");
+    let first = event.first_published_at.unwrap_or_default();
     for ((uid, _), message) in messages.iter_mut().filter(|((_, of), _)| of == queue) {
         let affected = match message.state {
             State::Waiting { .. } => purged || (undone && message.rewound),
@@ -181,18 +184,16 @@ fn apply_queue_event(
         }
         message.rewound = message.state == State::Gone;
         message.state = if message.rewound {
-            State::Waiting { since: time(event) }
+            State::Waiting { since: event.time }
         } else {
             State::Gone
         };
-        let mut event = event.clone();
-        event["uid"] = json!(uid);
-        timeline.push(event);
+        timeline.push(attributed(event, uid));
     }
 }
 
 /// Infers what has happened to a message in a queue since its last recorded event.
-fn implied_events(key: &(String, String), message: &QueuedMessage, now: u64) -> Vec<Value> {
+fn implied_events(key: &(String, String), message: &QueuedMessage, now: u64) -> Vec<TraceEvent> {
     let has_passed = |at: u64| at.saturating_add(RECORDING_LAG_MS) < now;
     let mut implied_events = Vec::new();
     let since = match message.state {
@@ -215,25 +216,27 @@ fn implied_events(key: &(String, String), message: &QueuedMessage, now: u64) -> 
 
 #[cfg(test)]
 mod test {
+    use serde_json::{Value, json};
+
     use super::*;
 
-    fn event(time: u64, kind: &str, more: &Value) -> Value {
+    fn event(time: u64, kind: &str, more: &Value) -> TraceEvent {
         let mut event = json!({"time": time, "event": kind, "uid": "m", "queue": "q"});
         let more = more.as_object().into_iter().flatten();
         for (key, value) in more {
             event[key] = value.clone();
         }
-        event
+        serde_json::from_value(event).unwrap()
     }
 
-    fn published(ttl: u64) -> Value {
+    fn published(ttl: u64) -> TraceEvent {
         let to = json!({"queues": ["q"], "message_ttl": {"q": ttl}, "queue": null});
         event(10, "published", &to)
     }
 
-    fn names(events: Vec<Value>, now: u64) -> Vec<String> {
+    fn names(events: Vec<TraceEvent>, now: u64) -> Vec<String> {
         let timeline = timeline(events, Some(Timestamp(now)));
-        let name = |event: &Value| format!("{} {}", time(event), text(event, "event"));
+        let name = |event: &TraceEvent| format!("{} {}", event.time, event.event);
         timeline.iter().map(name).collect()
     }
 
@@ -284,7 +287,7 @@ mod test {
         let after = |more: &[Value]| {
             let rewinds = (200..).zip(more).map(|(at, more)| {
                 let mut rewind = event(at, "rewound", more);
-                rewind["uid"] = json!("");
+                rewind.uid = None;
                 rewind
             });
             names(consumed().into_iter().chain(rewinds).collect(), 1_000).split_off(2)
@@ -303,15 +306,15 @@ mod test {
 
     #[test]
     fn queue_events_apply_to_the_messages_in_the_queue() {
-        let purge = |at| event(at, "purged", &json!({"uid": ""}));
-        let rewind = |at| event(at, "rewound", &json!({"uid": ""}));
+        let purge = |at| event(at, "purged", &json!({"uid": null}));
+        let rewind = |at| event(at, "rewound", &json!({"uid": null}));
         let got = event(12, "delivered", &Value::Null);
         let actual = names(
             vec![purge(5), published(5_000), rewind(11), purge(12), purge(13)],
             100_000,
         );
         assert_eq!(actual, ["10 published", "12 purged"]);
-        let moved = |at| event(at, "moved", &json!({"uid": ""}));
+        let moved = |at| event(at, "moved", &json!({"uid": null}));
         let (held, acked) = (json!({"lease": "1.1", "leased_until": 900}), Value::Null);
         let held = event(11, "delivered", &held);
         let actual = names(

@@ -7,17 +7,17 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::messages::properties_json;
 use super::timeline;
 use crate::api::node::node_query::NodeQuery;
 use crate::api::node::peers;
 use crate::api::web::error::ApiError;
-use crate::api::web::json::{self as values, elements};
+use crate::api::web::json::text_or_base64;
 use crate::api::web::time_parser;
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
-use leveret_api_types::messages::TracePage;
+use leveret_api_types::trace::{TraceEvent, TracePage};
 use leveret_base::{Clock, Millis, Timestamp, WallClock};
 use leveret_topology::{Permission, Resource};
 use leveret_trace::{Event, Field, TraceQuery, Uid, Value as FieldValue};
@@ -139,21 +139,18 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
         let mut found = gather(context, vhost, &query, (since, count, deadline)).await;
         if criteria.uids.is_some() && criteria.queue.is_none() && criteria.until.is_none() {
             let exhausted = found.next.is_none() && since == Timestamp(0);
-            found.events = timeline::timeline(found.events, exhausted.then(|| WallClock.now()));
+            found.items = timeline::timeline(found.items, exhausted.then(|| WallClock.now()));
         }
-        hide_headers(context, vhost, &mut found.events);
-        return Ok(ApiResponse::Json(
-            json!({"items": found.events, "next": found.next}),
-        ));
+        hide_headers(context, vhost, &mut found.items);
+        return Ok(ApiResponse::Json(json!(found)));
     }
     let count = count(DEFAULT_MESSAGES, MESSAGES_MAX);
     let published = gather(context, vhost, &query, (criteria.since, count, deadline)).await;
     let mut timeline_query = TraceParameters::new();
     let (mut uids, mut queues) = (BTreeSet::new(), BTreeSet::new());
-    for event in &published.events {
-        uids.extend(event["uid"].as_str());
-        let to = elements(&event["queues"]);
-        queues.extend(to.chain([&event["queue"]]).filter_map(Value::as_str));
+    for event in &published.items {
+        uids.extend(event.uid.as_deref());
+        queues.extend(event.all_queues());
     }
     let (mut events, mut complete) = (Vec::new(), true);
     if !uids.is_empty() {
@@ -169,7 +166,7 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
         )
         .await;
         complete = found.next.is_none();
-        events = timeline::timeline(found.events, complete.then(|| WallClock.now()));
+        events = timeline::timeline(found.items, complete.then(|| WallClock.now()));
     }
     hide_headers(context, vhost, &mut events);
     Ok(ApiResponse::Json(json!(TracePage {
@@ -180,13 +177,11 @@ pub async fn trace_response(context: &Context, vhost: &str) -> HandlerResult {
 }
 
 /// Returns whether the caller may read one of the queues of an event, or its exchange if it has none.
-fn may_read(context: &Context, vhost: &str, event: &Value) -> bool {
-    let queues = elements(&event["queues"]).chain([&event["queue"]]);
-    let mut resources = Vec::from_iter(queues.filter_map(Value::as_str).map(Resource::Queue));
+fn may_read(context: &Context, vhost: &str, event: &TraceEvent) -> bool {
+    let mut resources = Vec::from_iter(event.all_queues().map(Resource::Queue));
     if resources.is_empty() {
-        resources.push(Resource::Exchange(
-            event["exchange"].as_str().unwrap_or_default(),
-        ));
+        let exchange = event.exchange.as_deref().unwrap_or_default();
+        resources.push(Resource::Exchange(exchange));
     }
     context.read_topology(|topology| {
         let access = topology.access(&context.caller.principal);
@@ -198,28 +193,15 @@ fn may_read(context: &Context, vhost: &str, event: &Value) -> bool {
     })
 }
 
-fn hide_headers(context: &Context, vhost: &str, events: &mut [Value]) {
-    for event in events
-        .iter_mut()
-        .filter(|event| event["properties"].is_object())
-    {
-        if !may_read(context, vhost, event) {
-            event["properties"]
-                .as_object_mut()
-                .map(|properties| properties.remove("headers"));
+fn hide_headers(context: &Context, vhost: &str, events: &mut [TraceEvent]) {
+    for event in events {
+        if event.properties.is_object()
+            && !may_read(context, vhost, event)
+            && let Some(properties) = event.properties.as_object_mut()
+        {
+            properties.remove("headers");
         }
     }
-}
-
-struct EventPage {
-    events: Vec<Value>,
-    /// The time from which there may be more events.
-    next: Option<u64>,
-}
-
-/// Returns an event's timestamp.
-pub fn time(event: &Value) -> u64 {
-    event["time"].as_u64().unwrap_or_default()
 }
 
 /// Collects `count` events from all nodes in time order, plus any others in the last one's millisecond. Returns fewer if the deadline
@@ -229,11 +211,11 @@ async fn gather(
     vhost: &str,
     query: &TraceParameters,
     (since, count, deadline): (Timestamp, usize, Instant),
-) -> EventPage {
+) -> TracePage {
     let (mut query, mut since) = (query.clone(), since.0);
-    let mut events: Vec<Value> = Vec::new();
+    let mut found = TracePage::default();
     loop {
-        let remaining = count - events.len();
+        let remaining = count - found.items.len();
         query.insert("since".to_owned(), since.to_string());
         query.insert("count".to_owned(), remaining.to_string());
         let request = NodeQuery::Trace {
@@ -241,36 +223,35 @@ async fn gather(
             asked: query.clone(),
         };
         let (mut page, mut horizon) = (Vec::new(), None::<u64>);
-        for (_, name, mut response) in peers::query_all(context, &request).await {
-            if let Some(next) = response["next"].as_u64() {
-                horizon = Some(horizon.map_or(next, |before| before.min(next)));
-            }
-            if let Value::Array(more) = response["items"].take() {
-                page.extend(more.into_iter().map(|mut event| {
-                    event["node"] = json!(name);
-                    event
-                }));
+        for (_, name, response) in peers::query_all(context, &request).await {
+            let response: TracePage = serde_json::from_value(response).unwrap_or_default();
+            horizon = horizon.into_iter().chain(response.next).min();
+            for mut event in response.items {
+                event.node = Some(name.clone());
+                page.push(event);
             }
         }
         // A hit, or a page that ends at one, would reveal the header's value.
         page.retain(|event| !query.contains_key("header") || may_read(context, vhost, event));
         if let Some(horizon) = horizon {
-            page.retain(|event| time(event) < horizon);
+            page.retain(|event| event.time < horizon);
         }
-        page.sort_by_key(time);
-        let last = page.get(remaining - 1).map(time);
-        let more = last.and_then(|last| page.iter().position(|event| time(event) > last));
+        page.sort_by_key(|event| event.time);
+        let last = page.get(remaining - 1).map(|event| event.time);
+        let more = last.and_then(|last| page.iter().position(|event| event.time > last));
         if let Some(at) = more {
-            let next = page.get(at).map(time);
-            events.extend(page.into_iter().take(at));
-            return EventPage { events, next };
+            found.next = page.get(at).map(|event| event.time);
+            found.items.extend(page.into_iter().take(at));
+            return found;
         }
-        events.extend(page);
+        found.items.extend(page);
         match horizon {
-            Some(next) if next > since && events.len() < count && Instant::now() < deadline => {
+            Some(next)
+                if next > since && found.items.len() < count && Instant::now() < deadline =>
+            {
                 since = next;
             }
-            next => return EventPage { events, next },
+            next => return TracePage { next, ..found },
         }
     }
 }
@@ -283,62 +264,63 @@ pub async fn search_local(api: &Api, vhost: &str, query: &TraceParameters) -> Va
     let trace = std::sync::Arc::clone(&api.node.trace);
     let page = tokio::task::spawn_blocking(move || trace.read(&criteria)).await;
     page.map_or(Value::Null, |page| {
-        let events: Vec<Value> = page.events.iter().map(item).collect();
-        json!({"items": events, "next": page.next.map(|next| next.0)})
+        json!(TracePage {
+            items: page.events.iter().filter_map(item).collect(),
+            next: page.next.map(|next| next.0),
+            incomplete: false
+        })
     })
 }
 
-fn item(event: &Event) -> Value {
-    let mut item = Map::new();
-    item.insert("time".to_owned(), json!(event.time.0));
-    let kind = event.kind().map(leveret_trace::Kind::name);
-    item.insert("event".to_owned(), json!(kind));
-    if !event.uid().is_empty() {
-        item.insert("uid".to_owned(), values::text_or_base64(event.uid()));
-    }
-    let (mut queues, mut ttls) = (Vec::new(), Map::new());
-    let mut lease = [None; 2];
+fn item(event: &Event) -> Option<TraceEvent> {
+    let text = |bytes: &[u8]| text_or_base64(bytes).as_str().map(str::to_owned);
+    let kind = event.kind()?;
+    let properties = event.properties().map(|raw| properties_json(&raw));
+    let mut item = TraceEvent {
+        time: event.time.0,
+        event: kind.name().to_owned(),
+        uid: text(event.uid()).filter(|uid| !uid.is_empty()),
+        properties: properties.unwrap_or_default(),
+        ..TraceEvent::default()
+    };
+    let (mut queues, mut consumer, mut delivery) = (Vec::<String>::new(), None, None);
     for (field, value) in event.fields() {
-        let value = match (field, value) {
-            (Field::Properties, _) => event
-                .properties()
-                .map(|raw| properties_json(&raw))
-                .unwrap_or_default(),
-            (Field::To, FieldValue::Text(queue)) => {
-                queues.push(String::from_utf8_lossy(queue).into_owned());
-                continue;
-            }
-            (Field::TimeToLive, FieldValue::Number(ms)) => {
-                ttls.extend(queues.last().map(|queue| (queue.clone(), json!(ms))));
-                continue;
-            }
-            (Field::Consumer, FieldValue::Number(consumer)) => {
-                lease[0] = Some(consumer);
-                continue;
-            }
-            (Field::Number, FieldValue::Number(number)) => {
-                lease[1] = Some(number);
-                continue;
-            }
-            (Field::Redelivered, FieldValue::Number(flag)) => json!(flag != 0),
-            (Field::LeasedFor, FieldValue::Number(ms)) => {
-                let until = event.time.plus(Millis(ms)).0;
-                item.insert(Field::LeasedUntil.name().to_owned(), json!(until));
-                continue;
-            }
-            (_, FieldValue::Text(text)) => values::text_or_base64(text),
-            (_, FieldValue::Number(number)) => json!(number),
+        let (bytes, number) = match value {
+            FieldValue::Text(bytes) => (bytes, None),
+            FieldValue::Number(number) => (&[][..], Some(number)),
         };
-        item.insert(field.name().to_owned(), value);
+        match field {
+            Field::Vhost => item.vhost = text(bytes),
+            Field::Exchange => item.exchange = text(bytes),
+            Field::RoutingKey => item.routing_key = text(bytes),
+            Field::Queue => item.queue = text(bytes),
+            Field::User => item.user = text(bytes),
+            Field::Connection => item.connection = text(bytes),
+            Field::Client => item.client = text(bytes),
+            Field::ConsumerTag => item.consumer_tag = text(bytes),
+            Field::Reason => item.reason = text(bytes),
+            Field::Channel => item.channel = number,
+            Field::Size => item.payload_bytes = number,
+            Field::Messages => item.messages = number,
+            Field::FirstPublished => item.first_published_at = number,
+            Field::LeasedUntil => item.leased_until = number,
+            Field::LeasedFor => item.leased_until = number.map(|ms| event.time.plus(Millis(ms)).0),
+            Field::Redelivered => item.redelivered = number.map(|flag| flag != 0),
+            Field::Consumer => consumer = number,
+            Field::Number => delivery = number,
+            Field::To => queues.push(String::from_utf8_lossy(bytes).into_owned()),
+            Field::TimeToLive => {
+                if let Some((queue, ms)) = queues.last().zip(number) {
+                    let ttls = item.message_ttl.get_or_insert_default();
+                    ttls.insert(queue.clone(), ms);
+                }
+            }
+            Field::Properties | Field::Tails | Field::Times => {}
+        }
     }
-    if event.kind().is_some_and(leveret_trace::Kind::is_publish) {
-        item.insert(Field::To.name().to_owned(), json!(queues));
+    item.queues = kind.is_publish().then_some(queues);
+    if let (Some(consumer), Some(delivery)) = (consumer, delivery) {
+        item.lease = Some(format!("{consumer}.{delivery}"));
     }
-    if !ttls.is_empty() {
-        item.insert(Field::TimeToLive.name().to_owned(), Value::Object(ttls));
-    }
-    if let [Some(consumer), Some(number)] = lease {
-        item.insert("lease".to_owned(), json!(format!("{consumer}.{number}")));
-    }
-    Value::Object(item)
+    Some(item)
 }

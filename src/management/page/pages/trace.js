@@ -10,7 +10,6 @@ import { TIME_HINT, toApiTime, toInputText } from '../lib/time-input.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
 /** @typedef {import('../lib/dom.js').Child} Child */
-/** @typedef {Record<string, any>} Event a trace event from the API: `time`, `event`, `uid` and further details */
 
 /** @type {import('../lib/page.js').PageModule} */
 export default {
@@ -57,7 +56,7 @@ function trace(page) {
   const vhost = parameters.vhost ?? (page.vhost || (page.vhosts.includes('/') ? '/' : (page.vhosts[0] ?? '/')));
   /** A search that identifies messages shows their full timelines. Any other search shows a list of events. */
   const byMessage = ['message_id', 'correlation_id', 'header', 'receipt', 'uid'].some((key) => parameters[key]);
-  /** The result of the last search. @type {{ items: Event[], next: number | null, incomplete?: boolean } | null} */
+  /** The result of the last search. @type {TracePage | null} */
   let found = null;
   /** The nodes that the last search could not reach. Each node stores its own events. @type {string[]} */
   let unreachable = [];
@@ -146,9 +145,9 @@ function trace(page) {
   };
 }
 
-/** Groups events by message, in publish order. @param {Event[]} events @returns {[string, Event[]][]} */
+/** Groups events by message, in publish order. @param {TraceEvent[]} events @returns {[string | undefined, TraceEvent[]][]} */
 function grouped(events) {
-  /** @type {Map<string, Event[]>} */
+  /** @type {Map<string | undefined, TraceEvent[]>} */
   const timelines = new Map();
   for (const event of events) {
     const known = timelines.get(event.uid);
@@ -158,7 +157,7 @@ function grouped(events) {
   return [...timelines];
 }
 
-/** The current state of a message in each queue. @param {Event[]} events @returns {[string, string, 'good' | 'warn' | 'bad' | ''][]} */
+/** The state of a message in each queue. @param {TraceEvent[]} events @returns {[string, string, 'good' | 'warn' | 'bad' | ''][]} */
 function queueStates(events) {
   /** @type {Map<string, [string, 'good' | 'warn' | 'bad' | '']>} */
   const at = new Map();
@@ -176,7 +175,10 @@ function queueStates(events) {
   return [...at].map(([queue, [state, tone]]) => [queue, state, tone]);
 }
 
-/** @param {string} vhost @param {string} uid @param {Event[]} events @param {string} address the route of this message's own timeline */
+/**
+ * @param {string} vhost @param {string | undefined} uid @param {TraceEvent[]} events
+ * @param {string} address the route of this message's own timeline
+ */
 function timeline(vhost, uid, events, address) {
   const first = events.find((event) => event.event === 'published') ?? events[0];
   const { headers, ...properties } = first.properties ?? {};
@@ -225,7 +227,7 @@ const queueLinks = (vhost, queues) => queues.map((queue, at) => [at > 0 && ', ',
 /** @param {number} ms */
 const step = (ms) => (ms < 1000 || ms >= 60_000 ? age(ms) : `${(ms / 1000).toFixed(1)} s`);
 
-/** Returns the tone and description of an event. @param {string} vhost @param {Event} event @returns {[string, Child]} */
+/** Returns the tone and description of an event. @param {string} vhost @param {TraceEvent} event @returns {[string, Child]} */
 function describeEvent(vhost, event) {
   const { queue = '', queues = [], exchange = '', routing_key: key = '', reason, consumer_tag: tag, leased_until: until } = event;
   const queueLink = queue && link(to.queue(vhost, queue), queue);
@@ -259,7 +261,7 @@ function describeEvent(vhost, event) {
   return texts[event.event] ?? ['', [h('strong', event.event), queueLink && [' in ', queueLink]]];
 }
 
-/** @param {Event} event */
+/** @param {TraceEvent} event */
 const eventDetails = ({ user, client, connection, payload_bytes: size, node, implied }) =>
   [user, client, connection, size !== undefined && bytes(size), node, implied && 'inferred from its deadline'].filter(Boolean).join(' · ');
 
