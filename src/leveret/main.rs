@@ -99,8 +99,17 @@ fn run(command: Command, options: &Options, loaded: Loaded) -> Result<ExitCode, 
             let verdict = doctor::doctor(&config.data_dir, &args)?;
             return Ok(print_verdict(verdict, doctor::EXIT_PROBLEMS_FOUND.into()));
         }
-        // `main` has handled all other commands but the one that runs the broker.
-        _ => return Ok(start(options, loaded)),
+        Command::Serve => return Ok(start(options, loaded)),
+        // `main` runs these. They are listed, so that a new command without an arm does not compile.
+        Command::Config { .. }
+        | Command::Completions { .. }
+        | Command::Man { .. }
+        | Command::Ctl(_)
+        | Command::Diagnostics(_)
+        | Command::Queues(_)
+        | Command::Streams(_)
+        | Command::Plugins(_)
+        | Command::Upgrade(_) => return Err("this command takes no configuration".to_owned()),
     };
     Ok(print_output(&text))
 }
