@@ -113,19 +113,12 @@ impl ClassicSettings {
     }
 
     fn place(&self) -> ConfigLocation {
-        ConfigLocation {
-            source: Arc::clone(&self.source),
-            line: self.line,
-        }
+        ConfigLocation::new(Arc::clone(&self.source), self.line)
     }
 
-    fn add_note(&mut self, key: &str, reason: &'static str) {
+    fn add_note(&mut self, key: &str, why: &'static str) {
         let (place, key) = (self.place(), key.to_owned());
-        self.notes.push(Note {
-            place,
-            key,
-            why: reason,
-        });
+        self.notes.push(Note { place, key, why });
     }
 
     fn add_setting(&mut self, application: &str, key: &str, value: &ErlangTerm) {
@@ -145,11 +138,7 @@ impl ClassicSettings {
             return self.assign(path, "ssl_options.verify_fun".to_owned(), value.to_string());
         }
         if !leads_to_keys(&key) {
-            return self.assign(
-                path,
-                key,
-                scalar(value).unwrap_or_else(|| value.to_string()),
-            );
+            return self.assign(path, key, scalar_or_text(value));
         }
         if let Some(assignments) =
             super::classic_auth::convert(&key, value).or_else(|| convert_special_form(&key, value))
@@ -176,9 +165,8 @@ impl ClassicSettings {
                         (None, Some(_)) if members.iter().any(|other| pair(other).is_some()) => {
                             self.add_note(path, UNKNOWN);
                         }
-                        (None, Some(text)) => self.assign(path, format!("{key}.{}", at + 1), text),
-                        (None, None) => {
-                            self.assign(path, format!("{key}.{}", at + 1), member.to_string())
+                        (None, _) => {
+                            self.assign(path, format!("{key}.{}", at + 1), scalar_or_text(member))
                         }
                     }
                 }
@@ -237,6 +225,11 @@ pub(super) fn scalar(term: &ErlangTerm) -> Option<String> {
     }
 }
 
+/// Like [`scalar`], but a term of another kind keeps its Erlang text.
+fn scalar_or_text(term: &ErlangTerm) -> String {
+    scalar(term).unwrap_or_else(|| term.to_string())
+}
+
 /// Converts `{127, 0, 0, 1}`, or the eight numbers of an IPv6 address.
 fn ip_address(parts: &[ErlangTerm]) -> Option<std::net::IpAddr> {
     let numbers: Vec<u16> = parts
@@ -267,7 +260,7 @@ fn listener(term: &ErlangTerm) -> Option<String> {
 /// Converts a member of `cacerts`. A certificate in DER becomes base64, and a term of another kind keeps its text.
 fn certificate(term: &ErlangTerm) -> Option<String> {
     let Some(("der", ErlangTerm::List(bytes), _)) = pair(term) else {
-        return scalar(term).or_else(|| Some(term.to_string()));
+        return Some(scalar_or_text(term));
     };
     let bytes = bytes.iter().map(|byte| scalar(byte)?.parse().ok());
     Some(STANDARD.encode(bytes.collect::<Option<Vec<u8>>>()?))
@@ -306,11 +299,9 @@ fn convert_special_form(key: &str, value: &ErlangTerm) -> Option<Vec<(String, St
             Some(vec![own_value("none")])
         }
         (_, ErlangTerm::List(all)) if is_listeners => numbered(all, listener),
-        ("amqp_client.ssl_options.cacerts" | "amqp10_client.ssl_options.cacerts", _) => match value
-        {
-            ErlangTerm::List(all) => numbered(all, certificate),
-            one => numbered(std::slice::from_ref(one), certificate),
-        },
+        ("amqp_client.ssl_options.cacerts" | "amqp10_client.ssl_options.cacerts", _) => {
+            numbered(super::classic_auth::members(value), certificate)
+        }
         // A cache of another kind keeps its text, and is then reported as an invalid source.
         _ if key.ends_with(".crl_sources") => {
             revocation_sources(value).or_else(|| Some(vec![("1".to_owned(), value.to_string())]))

@@ -18,7 +18,8 @@ fn pair(term: &ErlangTerm) -> Option<(&ErlangTerm, &ErlangTerm)> {
     }
 }
 
-fn members(term: &ErlangTerm) -> &[ErlangTerm] {
+/// Returns the members of a list. Any other term counts as a list of one.
+pub(super) fn members(term: &ErlangTerm) -> &[ErlangTerm] {
     match term {
         ErlangTerm::List(members) => members,
         single => std::slice::from_ref(single),

@@ -18,7 +18,7 @@ pub struct ConfigLocation {
 }
 
 impl ConfigLocation {
-    pub(super) fn new(source: &str, line: usize) -> Self {
+    pub(super) fn new(source: impl Into<Arc<str>>, line: usize) -> Self {
         let source = source.into();
         Self { source, line }
     }
@@ -131,10 +131,7 @@ pub fn statements(source: &str, text: &str, problems: &mut Vec<ConfigError>) -> 
     let source: Arc<str> = Arc::from(source);
     let (mut rest, mut line, mut found) = (text, 1, Vec::new());
     while !rest.is_empty() {
-        let place = ConfigLocation {
-            source: Arc::clone(&source),
-            line,
-        };
+        let place = ConfigLocation::new(Arc::clone(&source), line);
         let read = parse_statement(rest, &place);
         let length = match &read {
             Ok((_, length)) => *length,

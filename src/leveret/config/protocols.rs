@@ -217,14 +217,9 @@ impl super::Config {
     /// Returns the settings of stream connections.
     #[must_use]
     pub fn stream_settings(&self) -> StreamSettings {
-        let Amqp10Settings {
-            server_properties,
-            handshake_timeout,
-            ..
-        } = self.amqp10_settings();
         StreamSettings {
-            server_properties,
-            handshake_timeout,
+            server_properties: self.session.server_properties.clone(),
+            handshake_timeout: Duration::from_millis(self.session.handshake_timeout.0),
             ..self.protocols.stream.clone()
         }
     }

@@ -108,11 +108,8 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
     for invalid in draft.declarations.apply_environment(env) {
         problems.push(bad_value("environment", invalid));
     }
-    if let (Some(base), None, None) = (
-        env("RABBITMQ_MNESIA_BASE"),
-        env("RABBITMQ_MNESIA_DIR"),
-        &sources.data_dir,
-    ) && let Err(expected) = super::data_dir::check_unambiguous(base.as_ref())
+    if let (Some(base), None) = (&process.data_base, &sources.data_dir)
+        && let Err(expected) = super::data_dir::check_unambiguous(base)
     {
         let name = "RABBITMQ_MNESIA_BASE".to_owned();
         problems.push(ConfigError::Environment { name, expected });
@@ -187,9 +184,8 @@ pub(super) fn host_name() -> Option<String> {
 fn node_name(env: &dyn Fn(&str) -> Option<String>) -> String {
     let host = environment::host_name(env);
     let long = environment::is_true(env("RABBITMQ_USE_LONGNAME"));
-    let host = host.trim();
     let short = match long {
-        true => host,
+        true => host.as_str(),
         false => host.split('.').next().unwrap_or_default(),
     };
     format!(

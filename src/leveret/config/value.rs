@@ -245,6 +245,11 @@ pub fn listener_override(value: &str) -> Result<ListenerOverride, Expected> {
     }
 }
 
+/// `verify_peer` or `verify_none`. Returns whether the peer is verified.
+pub(super) fn verifies_peer(value: &str) -> Result<bool, Expected> {
+    Ok(one_of(value, &["verify_peer", "verify_none"])? == "verify_peer")
+}
+
 /// One of `words`.
 ///
 /// # Errors

@@ -55,10 +55,7 @@ impl EnvFile {
     }
 
     fn place(&self, line: usize) -> ConfigLocation {
-        ConfigLocation {
-            source: Arc::clone(&self.source),
-            line,
-        }
+        ConfigLocation::new(Arc::clone(&self.source), line)
     }
 
     /// Returns a variable. As in RabbitMQ, the name with the prefix takes precedence.

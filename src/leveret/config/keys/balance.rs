@@ -1,8 +1,8 @@
 //! The keys of load-based scheduling, failover and home zones.
 
-use super::{ConfigKey, assign, set};
+use super::{ConfigKey, assign, set, store};
 use crate::config::cluster::zone_name;
-use crate::config::value;
+use crate::config::value::{self, seconds, size};
 use leveret_control::BalanceMode;
 use leveret_topology::QuorumPlacement;
 
@@ -30,10 +30,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "seconds",
         "60",
         "time over which load is averaged; the controller's other periods are multiples of it",
-        |d, _, v| {
-            d.config.balance.window = value::seconds(v, 1, DAY_SECONDS)?;
-            Ok(None)
-        },
+        |d, _, v| store(&mut d.config.balance.window, seconds(v, 1, DAY_SECONDS)),
     ),
     set(
         "leveret.cluster.balance.set_capacity",
@@ -51,10 +48,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "bytes",
         "64MiB",
         "amount per second that a broker set copies of a moving queue's backlog, at least 256 KiB",
-        |d, _, v| {
-            d.config.balance.move_rate = value::size(v, 1 << 18, u64::MAX)?;
-            Ok(None)
-        },
+        |d, _, v| store(&mut d.config.balance.move_rate, size(v, 1 << 18, u64::MAX)),
     ),
     set(
         "leveret.cluster.failover_after",
@@ -62,7 +56,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "10",
         "time without a leader after which a broker set's queues take new messages in other sets; 0 turns failover off",
         |d, _, v| {
-            let after = value::seconds(v, 0, DAY_SECONDS)?;
+            let after = seconds(v, 0, DAY_SECONDS)?;
             d.config.balance.failover_after = (!after.is_zero()).then_some(after);
             Ok(None)
         },

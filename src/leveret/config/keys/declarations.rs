@@ -143,7 +143,8 @@ impl DeclarationsDraft {
     }
 }
 
-fn names(list: &str, separator: char) -> Vec<String> {
+/// Splits a list into its trimmed, non-empty names.
+pub(super) fn names(list: &str, separator: char) -> Vec<String> {
     let names = list.split(separator).map(str::trim);
     names
         .filter(|name| !name.is_empty())

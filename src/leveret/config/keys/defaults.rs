@@ -4,6 +4,7 @@
 
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
+use super::declarations::names;
 use super::{ConfigKey, Numbered, Remark, assign, ignored, position, set, some};
 use leveret_management::{DefaultLimits, DefaultPolicy, DefaultUser, VhostDefaults};
 use leveret_topology::{ApplyTo, Pattern};
@@ -241,10 +242,6 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "comma-separated words",
         "",
         "tags of the user when it is created",
-        |d, name, v| {
-            let words = v.split(',').map(str::trim).filter(|word| !word.is_empty());
-            user(d, name).tags = words.map(str::to_owned).collect();
-            Ok(None)
-        },
+        |d, name, v| assign(&mut user(d, name).tags, names(v, ',')),
     ),
 ];

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Effect, Remark, assign, ignored, set, some, text};
+use super::{ConfigKey, Effect, Remark, ignored, set, some, store, text};
 use crate::config::source::decrypt_value;
 use leveret_base::erlang::ErlangTerm;
 use leveret_shovel::ShovelDefinition;
@@ -123,17 +123,14 @@ pub(super) static TLS: &[ConfigKey] = &[
         "verify_peer, verify_none",
         "verify_peer",
         "whether the other broker's certificate and name are verified; a parameter of the URI overrides each of these keys",
-        |d, _, v| {
-            let word = value::one_of(v, &["verify_peer", "verify_none"])?;
-            assign(&mut d.config.link_tls.verify, word == "verify_peer")
-        },
+        |d, _, v| store(&mut d.config.link_tls.verify, value::verifies_peer(v)),
     ),
     set(
         "amqp_client.ssl_options.depth",
         "count",
         "",
         "maximum number of intermediate certificates in the other broker's chain",
-        |d, _, v| super::store(&mut d.config.link_tls.depth, value::number_u16(v).map(Some)),
+        |d, _, v| store(&mut d.config.link_tls.depth, value::number_u16(v).map(Some)),
     ),
     set(
         "amqp_client.ssl_options.cacertfile",

@@ -1,9 +1,10 @@
 //! Configuration keys for definition import, the cluster name and tags, encrypted values, storage and tracing.
 
 use super::super::draft::ConfigDraft;
-use super::super::value::{self, Expected};
+use super::super::value::{self, Expected, size};
 use super::{
-    ConfigKey, Remark, TLS_LISTED, TLS_REST, assign, ignored, refused, set, some, switch, text,
+    ConfigKey, Remark, TLS_LISTED, TLS_REST, assign, ignored, refused, set, some, store, switch,
+    text,
 };
 use leveret_amqp::{AMQPValue, LongString};
 use leveret_trace::CollectorEndpoint;
@@ -138,10 +139,7 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "bytes",
         "64MiB",
         "size of a log segment, 1 MiB to 1 GiB",
-        |d, _, v| {
-            d.config.segment_bytes = value::size(v, 1 << 20, 1 << 30)?;
-            Ok(None)
-        },
+        |d, _, v| store(&mut d.config.segment_bytes, size(v, 1 << 20, 1 << 30)),
     ),
     set(
         "leveret.snapshot_every",
@@ -149,8 +147,8 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "256MiB",
         "amount of Raft log written between snapshots, at least 1 MiB",
         |d, _, v| {
-            d.config.snapshot_every_bytes = value::size(v, 1 << 20, u64::MAX)?;
-            Ok(None)
+            let bytes = size(v, 1 << 20, u64::MAX)?;
+            assign(&mut d.config.snapshot_every_bytes, bytes)
         },
     ),
     set(

@@ -1,7 +1,7 @@
 //! The keys of tiered storage.
 
-use super::{ConfigKey, assign, set};
-use crate::config::value;
+use super::{ConfigKey, assign, set, store};
+use crate::config::value::{self, seconds, size};
 use leveret_bucket::{BucketEncryption, ProxyUrl, is_plain_url};
 
 const SECONDS_MAX: u64 = 3650 * 86_400;
@@ -20,8 +20,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
             {
                 return Err("the name of a bucket, without s3:// or a path".into());
             }
-            d.bucket.settings.name = v.to_owned();
-            Ok(None)
+            assign(&mut d.bucket.settings.name, v.to_owned())
         },
     ),
     set(
@@ -59,8 +58,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "the source of the credentials, by default static; the node contacts no other source",
         |d, _, v| {
             let sources = ["static", "web_identity", "pod_identity", "ecs", "instance"];
-            d.bucket.source = Some(value::one_of(v, &sources)?);
-            Ok(None)
+            assign(&mut d.bucket.source, Some(value::one_of(v, &sources)?))
         },
     ),
     set(
@@ -83,8 +81,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "the HTTP proxy for requests to the bucket and to STS; the URL may have a user and a password",
         |d, _, v| {
             let proxy = ProxyUrl::parse(v).ok_or("a URL such as http://proxy.example.com:3128")?;
-            d.bucket.settings.proxy = Some(proxy);
-            Ok(None)
+            assign(&mut d.bucket.settings.proxy, Some(proxy))
         },
     ),
     set(
@@ -137,7 +134,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "seconds",
         "3600",
         "age from which messages are uploaded",
-        |d, _, v| assign(&mut d.config.tier.after, value::seconds(v, 0, SECONDS_MAX)?),
+        |d, _, v| store(&mut d.config.tier.after, seconds(v, 0, SECONDS_MAX)),
     ),
     set(
         "leveret.tier.disk_use",
@@ -158,8 +155,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "the most memory for messages that the node has fetched, at least 16 MiB; the memory budget may lower it",
         |d, _, v| {
             let min = leveret_control::TierOptions::CACHE_BYTES_MIN;
-            d.config.tier.cache_bytes = value::size(v, min, u64::MAX)?;
-            Ok(None)
+            store(&mut d.config.tier.cache_bytes, size(v, min, u64::MAX))
         },
     ),
     set(
@@ -167,20 +163,14 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "bytes",
         "100MiB",
         "amount per second that the node uploads or recalls, at least 256 KiB",
-        |d, _, v| {
-            d.config.tier.upload_rate = value::size(v, 1 << 18, u64::MAX)?;
-            Ok(None)
-        },
+        |d, _, v| store(&mut d.config.tier.upload_rate, size(v, 1 << 18, u64::MAX)),
     ),
     set(
         "leveret.tier.delete_after",
         "seconds",
         "86400",
         "time for which an unused object stays in the bucket, at least 24",
-        |d, _, v| {
-            d.config.tier.delete_after = value::seconds(v, 24, SECONDS_MAX)?;
-            Ok(None)
-        },
+        |d, _, v| store(&mut d.config.tier.delete_after, seconds(v, 24, SECONDS_MAX)),
     ),
     set(
         "leveret.tier.unused_limit",

@@ -118,8 +118,7 @@ fn unknown_key(
 }
 
 fn verification(tls: &mut AuthTls, value: &str) -> Result<Remark, Expected> {
-    let word = value::one_of(value, &["verify_peer", "verify_none"])?;
-    assign(&mut tls.accepts_any_server, word == "verify_none")
+    assign(&mut tls.accepts_any_server, !value::verifies_peer(value)?)
 }
 
 fn path(field: &mut Option<std::path::PathBuf>, value: &str) -> Result<Remark, Expected> {
