@@ -33,6 +33,11 @@ pub fn add_delay(headers: &mut FieldTable, requested_s: Option<u64>, queue_ms: O
     }
 }
 
+/// Returns the visibility timeout of a receive that specifies none.
+pub fn default_visibility(queue: &QueueRecord) -> Millis {
+    Millis(number_setting(queue, "visibility-timeout").unwrap_or(DEFAULT_VISIBILITY_S * 1000))
+}
+
 /// Builds a receive request. The queue's settings supply the times that the client left out.
 pub fn receive_request(
     queue: &QueueRecord,
@@ -40,15 +45,13 @@ pub fn receive_request(
     visibility_s: Option<u64>,
     wait_s: Option<u64>,
 ) -> ReceiveRequest {
-    let milliseconds = |seconds: Option<u64>, setting: &str| match seconds {
-        Some(seconds) => Some(seconds * 1000),
-        None => number_setting(queue, setting),
-    };
-    let visibility = milliseconds(visibility_s, "visibility-timeout");
+    let visibility = visibility_s.map(|seconds| Millis(seconds * 1000));
+    let wait_ms = wait_s.map(|seconds| seconds * 1000);
+    let wait_ms = wait_ms.or_else(|| number_setting(queue, "polling-wait"));
     ReceiveRequest {
         count: u32::try_from(count).unwrap_or(1),
-        visibility: Some(Millis(visibility.unwrap_or(DEFAULT_VISIBILITY_S * 1000))),
-        wait: Duration::from_millis(milliseconds(wait_s, "polling-wait").unwrap_or_default()),
+        visibility: Some(visibility.unwrap_or_else(|| default_visibility(queue))),
+        wait: Duration::from_millis(wait_ms.unwrap_or_default()),
         bytes_max: RECEIVED_BYTES_MAX,
     }
 }

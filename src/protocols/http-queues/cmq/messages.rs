@@ -15,7 +15,7 @@ use super::error::{self, CmqError};
 use super::settings::{MAX_SIZE, SIZE_BYTES};
 use super::{ActionResult, CmqCall, empty_response, respond_with};
 use crate::error::uuid;
-use crate::messages::{SENDER, add_delay, receive_request};
+use crate::messages::{SENDER, add_delay, default_visibility, receive_request};
 use crate::settings::number_setting;
 use leveret_amqp::FieldTable;
 use leveret_amqp::headers::{GROUP, MESSAGE_KEY};
@@ -149,7 +149,7 @@ impl CmqCall {
         };
         let wait = self.parameters.number("pollingWaitSeconds", 0..=30)?;
         let options = receive_request(&queue, count, None, wait);
-        let visibility = options.visibility.map_or(0, |visibility| visibility.0);
+        let visibility = default_visibility(&queue).0;
         allow_wait(options.wait);
         let received = self.direct().receive(&queue.name, &options).await?;
         let mut messages = received

@@ -119,7 +119,7 @@ impl SqsCall {
     }
 
     /// Returns one page of queue URLs in name order, starting after `NextToken`, and the response field with the next token, if any.
-    fn page(
+    fn page_of_urls(
         &self,
         vhost: &str,
         is_match: impl Fn(&QueueRecord) -> bool,
@@ -134,9 +134,7 @@ impl SqsCall {
             })
         });
         let after = after.transpose()?;
-        let count = max.map_or(PAGE_SIZE_MAX, |max| {
-            usize::try_from(max).unwrap_or(PAGE_SIZE_MAX)
-        });
+        let count = max.map_or(PAGE_SIZE_MAX, |max| max as usize);
         let topology = self.queues.node.topology();
         let (names, more) = topology.read(|topology| {
             // Keep the `count` smallest names, whatever the iteration order.
@@ -156,10 +154,8 @@ impl SqsCall {
                     more = true;
                 }
             }
-            (
-                names.into_iter().map(str::to_owned).collect::<Vec<_>>(),
-                more,
-            )
+            let names: Vec<String> = names.into_iter().map(str::to_owned).collect();
+            (names, more)
         });
         let mut members = Map::new();
         if let Some(last) = names.last().filter(|_| more && max.is_some()) {
@@ -171,7 +167,8 @@ impl SqsCall {
 
     pub fn list(&self) -> ActionResult {
         let prefix = self.fields().text("QueueNamePrefix")?.unwrap_or_default();
-        let (urls, mut members) = self.page(&self.vhost, |queue| queue.name.starts_with(prefix))?;
+        let (urls, mut members) =
+            self.page_of_urls(&self.vhost, |queue| queue.name.starts_with(prefix))?;
         if !urls.is_empty() {
             members.insert("QueueUrls".to_owned(), json!(urls));
         }
@@ -180,7 +177,8 @@ impl SqsCall {
 
     pub fn list_sources(&self) -> ActionResult {
         let target = self.queue()?;
-        let (urls, mut members) = self.page(&target.vhost, |queue| sends_to(queue, &target))?;
+        let (urls, mut members) =
+            self.page_of_urls(&target.vhost, |queue| sends_to(queue, &target))?;
         members.insert("queueUrls".to_owned(), json!(urls));
         Ok(Some(members))
     }
