@@ -137,14 +137,6 @@ pub struct HttpServices {
     pub queues: Arc<QueueApi>,
 }
 
-/// Binds an address.
-///
-/// # Errors
-/// [`NodeError::Listen`].
-pub fn bind(address: SocketAddr, options: &SocketOptions) -> Result<TcpListener, NodeError> {
-    socket::bind(address, options).map_err(|error| NodeError::Listen { address, error })
-}
-
 /// Binds an address and also returns the actual one, which differs if the port is 0.
 pub(super) fn bind_socket(
     address: SocketAddr,
@@ -297,21 +289,18 @@ impl BoundListeners {
             WebListener::new(socket, tls, Arc::clone(node), kind, limits)
         };
         front.spawn("statistics", api::run_background_tasks(Arc::clone(&api)));
-        let tls = [None, self.tls.management.clone()];
-        for ((address, listener), tls) in bound_with_tls(self.management, tls) {
+        for ((address, listener), tls) in bound_with_tls(self.management, &self.tls.management) {
             tracing::info!("started the HTTP API listener on {address}");
             let listener = listening(listen(address, &listener)?, tls, ListenerKind::Management);
             front.spawn("management", api::serve(Arc::clone(&api), listener));
         }
-        let tls = [None, self.tls.metrics.clone()];
-        for ((address, listener), tls) in bound_with_tls(self.metrics, tls) {
+        for ((address, listener), tls) in bound_with_tls(self.metrics, &self.tls.metrics) {
             tracing::info!("started the metrics listener on {address}");
             let listener = listening(listen(address, &listener)?, tls, ListenerKind::Metrics);
             front.spawn("metrics", serve(Arc::clone(&metrics), listener));
         }
         let serves_http_queues = self.http.iter().any(Option::is_some);
-        let tls = [None, self.tls.http.clone()];
-        for ((address, listener), tls) in bound_with_tls(self.http, tls) {
+        for ((address, listener), tls) in bound_with_tls(self.http, &self.tls.http) {
             let listener = match listen(address, &listener) {
                 Err(error) if tls.is_none() && !self.is_http_named => {
                     log_disabled_http_queues(&error);
@@ -399,10 +388,11 @@ fn shell_word(word: &str) -> String {
 
 type Tls = Option<Arc<TlsServer>>;
 
+/// Pairs each bound socket of an HTTP listener with its TLS server. Only the second socket uses `tls`.
 fn bound_with_tls(
     sockets: [Option<BoundSocket>; 2],
-    tls: [Tls; 2],
+    tls: &Tls,
 ) -> impl Iterator<Item = (BoundSocket, Tls)> {
-    let pairs = sockets.into_iter().zip(tls);
+    let pairs = sockets.into_iter().zip([None, tls.clone()]);
     pairs.filter_map(|(socket, tls)| Some((socket?, tls)))
 }

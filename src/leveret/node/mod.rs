@@ -278,7 +278,7 @@ impl Running {
         mqtt.await_conversion().await;
         let api = Api::new(
             (Arc::clone(&node), authentication),
-            names.clone(),
+            names,
             limits.clone(),
             bound_listeners.descriptions(config.cluster.listener),
             config.api.clone(),
@@ -292,13 +292,10 @@ impl Running {
             import_definitions(&api, path).await?;
         }
         // A shovel declares the queues that it lacks, so it must not start before the import.
-        front.spawn("shovels", shovel::run(Arc::clone(&shovels)));
+        front.spawn("shovels", shovel::run(shovels));
         let metrics = MetricsState::new(
             Arc::clone(&node),
             Arc::clone(&api),
-            names,
-            limits.clone(),
-            shovels,
             config.prometheus_options.clone(),
         );
         let served = Arc::clone(&api);

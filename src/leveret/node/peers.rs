@@ -4,10 +4,9 @@ use tokio::net::TcpListener;
 
 use super::NodeError;
 use super::identity::StoredIdentity;
-use super::listeners::bind;
 use crate::config::Config;
 use leveret_control::peer::PeerSecurity;
-use leveret_net::socket::SocketOptions;
+use leveret_net::socket::{self, SocketOptions};
 use leveret_net::tls::{InterNodeTls, TlsError};
 
 /// Returns the credentials with which the node and its commands reach other nodes.
@@ -70,11 +69,11 @@ pub(super) fn open(
         }
     }
     let cluster = config.cluster_with_default_listener();
-    match cluster
-        .listener
-        .map(|address| bind(address, &SocketOptions::default()))
-        .transpose()
-    {
+    let bind = |address| {
+        let bound = socket::bind(address, &SocketOptions::default());
+        bound.map_err(|error| NodeError::Listen { address, error })
+    };
+    match cluster.listener.map(bind).transpose() {
         Err(error) if is_alone => {
             tracing::info!(%error, "no other node can join this one; set leveret.cluster.listener to a free port to allow that");
             Ok((None, security))

@@ -12,7 +12,6 @@ use tokio::task::AbortHandle;
 use leveret_api_types::rabbitmq::PluginListener;
 use leveret_core::Broker;
 use leveret_management::api::{Api, Listener};
-use leveret_mqtt::MqttServer;
 use leveret_net::socket::ReservedPort;
 use leveret_net::tls::{TlsError, TlsServer};
 use leveret_stomp::StompSettings;
@@ -72,7 +71,6 @@ struct RunningPlugin {
 pub struct ProtocolServers {
     broker: Arc<Broker>,
     api: Arc<Api>,
-    mqtt: Arc<MqttServer>,
     stomp: StompSettings,
     amqp10: leveret_amqp10::Amqp10Settings,
     stream: leveret_stream::StreamSettings,
@@ -90,7 +88,6 @@ impl ProtocolServers {
         config: &Config,
         bound: Vec<BoundPlugin>,
     ) -> Result<Self, NodeError> {
-        let mqtt = Arc::clone(&api.mqtt);
         let mut stomp = config.protocols.stomp.clone();
         stomp.server = stomp.server.map(|_| {
             format!(
@@ -102,7 +99,6 @@ impl ProtocolServers {
         let servers = Self {
             broker: Arc::clone(broker),
             api: Arc::clone(api),
-            mqtt,
             stomp,
             amqp10: config.amqp10_settings(),
             stream: config.stream_settings(),
@@ -134,7 +130,7 @@ impl ProtocolServers {
         let sockets = listening.collect::<Result<Vec<_>, NodeError>>()?;
         let (kind, websocket) = (plugin.kind, plugin.websocket.as_ref());
         let handler = match kind {
-            PluginListener::Mqtt | PluginListener::WebMqtt => self.mqtt.handler(websocket),
+            PluginListener::Mqtt | PluginListener::WebMqtt => self.api.mqtt.handler(websocket),
             PluginListener::WebAmqp => leveret_amqp10::handler(&self.amqp10, websocket),
             PluginListener::Stream => leveret_stream::handler(&self.stream),
             _ => leveret_stomp::handler(&self.stomp, websocket),

@@ -53,6 +53,7 @@ use self::node::events::ClusterEvents;
 pub(super) use self::node::operator::{message_sizes, run_maintenance, send_cluster_request};
 use self::node::{events, health, peers};
 pub use self::options::ApiOptions;
+pub(crate) use self::queue::queue_stats::add_part_stats;
 use self::queue::{disk_usage, head_timestamps};
 use self::statistics::samples;
 use self::statistics::samples::Samples;
@@ -105,8 +106,8 @@ pub struct Listener {
 /// The state shared by all management API requests.
 pub struct Api {
     node: Arc<Broker>,
-    names: NodeDescription,
-    limits: alarm::AlarmLimits,
+    pub(super) names: NodeDescription,
+    pub(super) limits: alarm::AlarmLimits,
     listeners: Mutex<Vec<Listener>>,
     options: ApiOptions,
     started: Instant,
@@ -114,7 +115,7 @@ pub struct Api {
     pub(super) doctor: Doctor,
     pub(super) disk_usages: disk_usage::DiskUsages,
     pub(super) head_timestamps: head_timestamps::HeadTimestamps,
-    shovels: Arc<Shovels>,
+    pub(super) shovels: Arc<Shovels>,
     /// The node's MQTT front end, which its listeners share.
     pub mqtt: Arc<MqttServer>,
     pub(super) federation: Arc<Federation>,

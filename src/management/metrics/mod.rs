@@ -38,10 +38,9 @@ use tokio::sync::Semaphore;
 use self::text::MetricsWriter;
 use self::timeouts::ConsumerTimeouts;
 use super::api::{Api, describe_connections, highest_lags};
-use leveret_core::{Broker, alarm};
+use leveret_core::Broker;
 use leveret_http::http_runtime::spawn_on_http_runtime;
 use leveret_http::web::{ClientAddress, WebListener};
-use leveret_shovel::Shovels;
 use leveret_topology::Pattern;
 
 pub(super) use self::node::{max_fds, open_fds, tasks};
@@ -54,9 +53,6 @@ const PATTERN_MAX: usize = 1_024;
 pub struct MetricsState {
     node: Arc<Broker>,
     api: Arc<Api>,
-    names: NodeDescription,
-    limits: alarm::AlarmLimits,
-    shovels: Arc<Shovels>,
     started: Instant,
     scrapes: Semaphore,
     options: MetricsOptions,
@@ -106,20 +102,10 @@ pub struct NodeDescription {
 impl MetricsState {
     /// Creates the state for a node that has started, sharing the management API's state.
     #[must_use]
-    pub fn new(
-        node: Arc<Broker>,
-        api: Arc<Api>,
-        names: NodeDescription,
-        limits: alarm::AlarmLimits,
-        shovels: Arc<Shovels>,
-        options: MetricsOptions,
-    ) -> Arc<Self> {
+    pub fn new(node: Arc<Broker>, api: Arc<Api>, options: MetricsOptions) -> Arc<Self> {
         Arc::new(Self {
             node,
             api,
-            names,
-            limits,
-            shovels,
             started: Instant::now(),
             scrapes: Semaphore::new(SCRAPES_MAX),
             options,
@@ -302,9 +288,9 @@ async fn detailed(State(state): State<Arc<MetricsState>>, RawQuery(query): RawQu
             objects::write_family(&mut text, state, family, &scope, &described);
             match family.as_str() {
                 "connection_churn_metrics" => node::churn(&mut text, state),
-                "node_coarse_metrics" | "node_metrics" | "node_persister_metrics" => {
-                    node::detailed(&mut text, state, family);
-                }
+                "node_coarse_metrics" => node::coarse(&mut text, state),
+                "node_metrics" => node::limits(&mut text, state),
+                "node_persister_metrics" => node::persister(&mut text, state),
                 "auth_attempt_metrics" => node::auth(&mut text, state),
                 streams::FAMILY => streams::write_lags(&mut text, &lags, Some(&scope)),
                 "ra_metrics" => raft::write_rabbitmq_metrics(&mut text, state, true),

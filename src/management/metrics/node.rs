@@ -9,7 +9,7 @@ use leveret_core::alarm;
 
 /// Writes the two series that every panel of RabbitMQ's dashboards joins on.
 pub fn identity(text: &mut MetricsWriter, state: &MetricsState, endpoint: &str) {
-    let names = &state.names;
+    let names = &state.api.names;
     let cluster = state.node.cluster_name();
     let help = "RabbitMQ node & cluster identity info";
     text.untyped_family("rabbitmq_identity_info", help);
@@ -72,17 +72,9 @@ pub fn write_metrics(text: &mut MetricsWriter, state: &MetricsState) {
     text.raw_single("process_start_time_seconds", help, started);
 }
 
-/// Writes one of the node-level families of `/metrics/detailed`.
-pub fn detailed(text: &mut MetricsWriter, state: &MetricsState, family: &str) {
-    match family {
-        "node_coarse_metrics" => coarse(text, state),
-        "node_metrics" => limits(text, state),
-        _ => persister(text, state),
-    }
-}
-
-fn coarse(text: &mut MetricsWriter, state: &MetricsState) {
-    let usage = alarm::measure(&state.limits.data_dir);
+/// Writes the node's resource use.
+pub fn coarse(text: &mut MetricsWriter, state: &MetricsState) {
+    let usage = alarm::measure(&state.api.limits.data_dir);
     let stats = &state.node.stats;
     let rows = [
         ("process_open_fds", "Open file descriptors", open_fds()),
@@ -128,8 +120,9 @@ fn coarse(text: &mut MetricsWriter, state: &MetricsState) {
     }
 }
 
-fn limits(text: &mut MetricsWriter, state: &MetricsState) {
-    let limits = &state.limits;
+/// Writes the node's limits and uptime.
+pub fn limits(text: &mut MetricsWriter, state: &MetricsState) {
+    let limits = &state.api.limits;
     let rows = [
         ("process_max_fds", "Open file descriptors limit", max_fds()),
         (
@@ -176,7 +169,8 @@ const LEGACY_COUNTERS: [&str; 9] = [
     "queue_index_write_ops_total",
 ];
 
-fn persister(text: &mut MetricsWriter, state: &MetricsState) {
+/// Writes the I/O counters of the node's logs.
+pub fn persister(text: &mut MetricsWriter, state: &MetricsState) {
     let cluster = &state.node.cluster;
     let (mut writes, mut bytes, mut syncs, mut micros, mut reads) = (0, 0, 0, 0, 0);
     let groups = cluster.sets().filter_map(|(_, handle)| handle.group());
@@ -419,7 +413,7 @@ pub fn max_fds() -> u64 {
 
 /// Writes the number of this node's shovels in each state, as `rabbitmq_shovel_prometheus` does. Writes nothing if there are none.
 pub fn shovels(text: &mut MetricsWriter, state: &MetricsState) {
-    let views = state.shovels.all();
+    let views = state.api.shovels.all();
     for (kind, family, help) in [
         (
             "dynamic",

@@ -8,7 +8,7 @@
 use super::health::age_seconds;
 use super::text::{LEVERET_PREFIX, Metric, MetricsWriter, labels};
 use super::{MetricsState, ScrapeScope};
-use crate::api::leads;
+use crate::api::{add_part_stats, leads};
 use leveret_api_types::sets::DiskBytes;
 use leveret_base::{Clock, HashMap, QueueId, Timestamp, WallClock};
 use leveret_queue::set::{ConsumerCapacity, QueueCounters, QueueStats};
@@ -51,8 +51,7 @@ pub struct QueueMetricsRow {
 
 /// Writes the totals over the broker sets that this node leads.
 pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
-    let (mut queues, mut ready, mut unsettled, mut consumers) = (0, 0, 0, 0);
-    let (mut ready_bytes, mut unsettled_bytes) = (0, 0);
+    let (mut queues, mut consumers, mut sum) = (0, 0, QueueStats::default());
     for (set, handle) in state.node.cluster.sets() {
         let is_leader = leads(handle);
         let counted_elsewhere: Vec<QueueId> = state.node.cluster.topology().read(|topology| {
@@ -68,10 +67,10 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
             if is_leader {
                 queues += totals.queues;
                 consumers += totals.consumers;
-                ready += totals.ready;
-                unsettled += totals.unsettled;
-                ready_bytes += totals.ready_bytes;
-                unsettled_bytes += totals.unsettled_bytes;
+                sum.ready += totals.ready;
+                sum.unsettled += totals.unsettled;
+                sum.ready_bytes += totals.ready_bytes;
+                sum.unsettled_bytes += totals.unsettled_bytes;
                 for id in counted_elsewhere {
                     if let Some(partition) = replica.machine().view().queue_stats(id) {
                         queues -= 1;
@@ -81,42 +80,10 @@ pub fn write_totals(text: &mut MetricsWriter, state: &MetricsState) {
             }
         });
     }
-    for (name, help, value) in [
-        ("queues", "Queues available", queues),
-        (
-            "queue_messages_ready",
-            "Messages ready to be delivered to consumers",
-            ready,
-        ),
-        (
-            "queue_messages_unacked",
-            "Messages delivered to consumers but not yet acknowledged",
-            unsettled,
-        ),
-        (
-            "queue_messages",
-            "Sum of ready and unacknowledged messages - total queue depth",
-            ready + unsettled,
-        ),
-        ("queue_consumers", "Consumers on a queue", consumers),
-        (
-            "queue_messages_bytes",
-            "Size in bytes of ready and unacknowledged messages",
-            ready_bytes + unsettled_bytes,
-        ),
-        (
-            "queue_messages_ready_bytes",
-            "Size in bytes of ready messages",
-            ready_bytes,
-        ),
-        (
-            "queue_messages_unacked_bytes",
-            "Size in bytes of all unacknowledged messages",
-            unsettled_bytes,
-        ),
-    ] {
-        text.single(name, help, value);
-    }
+    text.single("queues", "Queues available", queues);
+    text.families(None, COARSE, std::iter::once(("", sum)));
+    text.single("queue_consumers", "Consumers on a queue", consumers);
+    text.families(None, BYTES, std::iter::once(("", sum)));
 }
 
 /// Collects this node's queues that are in `scope`.
@@ -159,16 +126,23 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                         !record.is_mqtt_shard() && scope.has_queue(&record.vhost, &record.name)
                     });
                     let Some(record) = record else { continue };
+                    let (stats, flow) = match is_leader {
+                        true => (stats, flow),
+                        false => (QueueStats::default(), QueueCounters::default()),
+                    };
                     let head_timestamp = state
                         .api
                         .head_timestamps
                         .of(set, id)
-                        .filter(|_| is_leader && stats.ready + stats.unsettled > 0);
+                        .filter(|_| stats.ready + stats.unsettled > 0);
                     let leads_first = is_leader && record.set() == set;
-                    if topology.queue_table().has_parts(id)
+                    let has_parts = topology.queue_table().has_parts(id);
+                    if has_parts
                         && let Some(row) = partitioned.get(&id).and_then(|at| rows.get_mut(*at))
                     {
-                        add_part(row, is_leader, &stats, &flow);
+                        row.is_leader |= is_leader;
+                        add_part_stats(&mut row.stats, &stats);
+                        row.flow.add(&flow);
                         row.capacity += capacity;
                         row.disk += disk;
                         row.head_timestamp =
@@ -177,12 +151,7 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                         row.oldest_ready = row.oldest_ready.into_iter().chain(oldest_ready).min();
                         continue;
                     }
-                    partitioned.extend(
-                        topology
-                            .queue_table()
-                            .has_parts(id)
-                            .then_some((id, rows.len())),
-                    );
+                    partitioned.extend(has_parts.then_some((id, rows.len())));
                     rows.push(QueueMetricsRow {
                         head_timestamp,
                         labels: labels(&[("vhost", &record.vhost), ("queue", &record.name)]),
@@ -190,16 +159,8 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
                         durable: record.durable,
                         is_leader,
                         leads_first,
-                        stats: if is_leader {
-                            stats
-                        } else {
-                            QueueStats::default()
-                        },
-                        flow: if is_leader {
-                            flow
-                        } else {
-                            QueueCounters::default()
-                        },
+                        stats,
+                        flow,
                         capacity,
                         disk,
                         oldest_ready,
@@ -211,42 +172,24 @@ pub fn rows(state: &MetricsState, scope: &ScrapeScope) -> Vec<QueueMetricsRow> {
     rows
 }
 
-/// Adds another partition to a queue's row, if this node leads that partition.
-fn add_part(row: &mut QueueMetricsRow, is_leader: bool, stats: &QueueStats, flow: &QueueCounters) {
-    if !is_leader {
-        return;
-    }
-    row.is_leader = true;
-    row.stats.ready += stats.ready;
-    row.stats.delayed += stats.delayed;
-    row.stats.dead_letters += stats.dead_letters;
-    row.stats.reached_limit = row.stats.reached_limit.or(stats.reached_limit);
-    row.stats.unsettled += stats.unsettled;
-    row.stats.ready_bytes += stats.ready_bytes;
-    row.stats.unsettled_bytes += stats.unsettled_bytes;
-    row.stats.retained += stats.retained;
-    row.stats.consumers = row.stats.consumers.max(stats.consumers);
-    row.flow.add(flow);
+fn total_messages(stats: &QueueStats) -> u64 {
+    stats.ready + stats.unsettled
 }
 
-fn total_messages(row: &QueueMetricsRow) -> u64 {
-    row.stats.ready + row.stats.unsettled
+fn total_bytes(stats: &QueueStats) -> u64 {
+    stats.ready_bytes + stats.unsettled_bytes
 }
 
-fn total_bytes(row: &QueueMetricsRow) -> u64 {
-    row.stats.ready_bytes + row.stats.unsettled_bytes
-}
-
-const COARSE: &[Metric<QueueMetricsRow, u64>] = &[
+const COARSE: &[Metric<QueueStats, u64>] = &[
     (
         "queue_messages_ready",
         "Messages ready to be delivered to consumers",
-        |row| row.stats.ready,
+        |stats| stats.ready,
     ),
     (
         "queue_messages_unacked",
         "Messages delivered to consumers but not yet acknowledged",
-        |row| row.stats.unsettled,
+        |stats| stats.unsettled,
     ),
     (
         "queue_messages",
@@ -336,15 +279,28 @@ const CAPACITY: &[Metric<QueueMetricsRow, f64>] = &[
     ),
 ];
 
-const DETAILED: &[Metric<QueueMetricsRow, u64>] = &[
+const PERSISTENT: &[Metric<QueueMetricsRow, u64>] = &[
     ("queue_messages_persistent", "Persistent messages", |row| {
-        if row.durable { total_messages(row) } else { 0 }
+        if row.durable {
+            total_messages(&row.stats)
+        } else {
+            0
+        }
     }),
     (
         "queue_messages_persistent_bytes",
         "Size in bytes of persistent messages",
-        |row| if row.durable { total_bytes(row) } else { 0 },
+        |row| {
+            if row.durable {
+                total_bytes(&row.stats)
+            } else {
+                0
+            }
+        },
     ),
+];
+
+const BYTES: &[Metric<QueueStats, u64>] = &[
     (
         "queue_messages_bytes",
         "Size in bytes of ready and unacknowledged messages",
@@ -353,12 +309,12 @@ const DETAILED: &[Metric<QueueMetricsRow, u64>] = &[
     (
         "queue_messages_ready_bytes",
         "Size in bytes of ready messages",
-        |row| row.stats.ready_bytes,
+        |stats| stats.ready_bytes,
     ),
     (
         "queue_messages_unacked_bytes",
         "Size in bytes of all unacknowledged messages",
-        |row| row.stats.unsettled_bytes,
+        |stats| stats.unsettled_bytes,
     ),
 ];
 
@@ -406,12 +362,14 @@ pub fn write_family(text: &mut MetricsWriter, rows: &[QueueMetricsRow], family: 
     let led_rows = rows.iter().filter(|row| row.is_leader);
     let led_rows = led_rows.map(|row| (&*row.labels, row));
     let first_partitions = led_rows.clone().filter(|(_, row)| row.leads_first);
+    let led_stats = led_rows.clone().map(|(labels, row)| (labels, row.stats));
     match family {
-        "queue_coarse_metrics" => text.families(None, COARSE, led_rows),
+        "queue_coarse_metrics" => text.families(None, COARSE, led_stats),
         "queue_consumer_count" => text.families(None, CONSUMERS, first_partitions),
         "queue_metrics" => {
             text.families(None, CONSUMERS, first_partitions);
-            text.families(None, DETAILED, led_rows.clone());
+            text.families(None, PERSISTENT, led_rows.clone());
+            text.families(None, BYTES, led_stats);
             text.families(None, CAPACITY, led_rows.clone());
             let with_head = led_rows.filter(|(_, row)| row.head_timestamp.is_some());
             text.families(None, HEAD, with_head);

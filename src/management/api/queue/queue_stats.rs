@@ -86,29 +86,33 @@ type PartStats = (
     Option<u64>,
 );
 
+/// Adds a partition's statistics to those of its queue. Consumers attach to every partition, so they are not summed.
+pub fn add_part_stats(all: &mut QueueStats, stats: &QueueStats) {
+    all.ready += stats.ready;
+    all.ready_bytes += stats.ready_bytes;
+    all.unsettled += stats.unsettled;
+    all.unsettled_bytes += stats.unsettled_bytes;
+    all.delayed += stats.delayed;
+    all.dead_letters += stats.dead_letters;
+    all.dead_letter_bytes += stats.dead_letter_bytes;
+    all.consumers = all.consumers.max(stats.consumers);
+    all.active = all.active.or(stats.active);
+    all.retained += stats.retained;
+    all.replayed += stats.replayed;
+    all.reached_limit = all.reached_limit.or(stats.reached_limit);
+    all.limit_filled_at = all
+        .limit_filled_at
+        .into_iter()
+        .chain(stats.limit_filled_at)
+        .min();
+}
+
 impl QueueSummary {
     fn add_part(&mut self, (stats, flow, capacity, disk, head_timestamp): &PartStats) {
         self.disk += *disk;
         self.head_timestamp = self.head_timestamp.into_iter().chain(*head_timestamp).min();
         self.capacity += *capacity;
-        let all = &mut self.stats;
-        all.ready += stats.ready;
-        all.ready_bytes += stats.ready_bytes;
-        all.unsettled += stats.unsettled;
-        all.unsettled_bytes += stats.unsettled_bytes;
-        all.delayed += stats.delayed;
-        all.dead_letters += stats.dead_letters;
-        all.dead_letter_bytes += stats.dead_letter_bytes;
-        all.consumers = all.consumers.max(stats.consumers);
-        all.active = all.active.or(stats.active);
-        all.retained += stats.retained;
-        all.replayed += stats.replayed;
-        all.reached_limit = all.reached_limit.or(stats.reached_limit);
-        all.limit_filled_at = all
-            .limit_filled_at
-            .into_iter()
-            .chain(stats.limit_filled_at)
-            .min();
+        add_part_stats(&mut self.stats, stats);
         self.flow.add(flow);
     }
 
