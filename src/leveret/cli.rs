@@ -477,8 +477,8 @@ fn file_errors(config: &Config, warnings: &mut String) -> Vec<String> {
             .inspect_err(|error| all.push(format!("definitions in {}: {error}", path.display())))
             .unwrap_or_default()
         {
-            match definition_files::check_file(&file) {
-                Ok(warning) => warnings
+            match definition_files::read_file(&file) {
+                Ok((_, warning)) => warnings
                     .extend(warning.map(|text| format!("{}: warning: {text}\n", file.display()))),
                 Err(error) => all.push(format!("definitions in {}: {error}", file.display())),
             }

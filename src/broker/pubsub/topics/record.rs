@@ -198,7 +198,7 @@ impl Subscription {
     }
 
     /// Returns the well-formed subscriptions whose parameter name starts with `prefix`, ordered by that name.
-    pub(super) fn with_prefix<'a>(
+    pub fn with_prefix<'a>(
         topology: &'a Topology,
         vhost: &'a str,
         prefix: &'a str,
@@ -333,7 +333,8 @@ impl Subscription {
 
 impl Topic {
     /// Returns the stored topic with this name, unless it is malformed.
-    pub(super) fn find(topology: &Topology, vhost: &str, name: &str) -> Option<Self> {
+    #[must_use]
+    pub fn find(topology: &Topology, vhost: &str, name: &str) -> Option<Self> {
         let parameters = topology.parameter_table();
         Self::read(name, parameters.parameter(TOPICS, vhost, name)?).ok()
     }

@@ -19,46 +19,27 @@ pub const USER_LIMITS: LimitNames = [
     ("max-channels", LimitKind::Channels),
 ];
 
-pub async fn set_vhost_limit(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    change_vhost_limit(context, vhost, name, true).await
-}
-
-pub async fn clear_vhost_limit(context: &Context, vhost: &str, name: &str) -> HandlerResult {
-    change_vhost_limit(context, vhost, name, false).await
-}
-
-async fn change_vhost_limit(
-    context: &Context,
-    vhost: &str,
-    name: &str,
-    set: bool,
-) -> HandlerResult {
+/// Sets or deletes a limit of a virtual host.
+pub async fn change_vhost_limit(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     if !context.has_vhost(vhost) {
         return Err(ApiError::missing("vhost_not_found"));
     }
     let command = SettingsCommand::SetVhostLimit {
         vhost: vhost.to_owned(),
         limit: kind(VHOST_LIMITS, name)?,
-        value: if set { value(context)? } else { None },
+        value: value(context)?,
     };
     context.change_settings(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
-pub async fn set_user_limit(context: &Context, user: &str, name: &str) -> HandlerResult {
-    change_user_limit(context, user, name, true).await
-}
-
-pub async fn clear_user_limit(context: &Context, user: &str, name: &str) -> HandlerResult {
-    change_user_limit(context, user, name, false).await
-}
-
-async fn change_user_limit(context: &Context, user: &str, name: &str, set: bool) -> HandlerResult {
+/// Sets or deletes a limit of a user.
+pub async fn change_user_limit(context: &Context, user: &str, name: &str) -> HandlerResult {
     require_found(context.has_user(user))?;
     let command = SettingsCommand::SetUserLimit {
         user: user.to_owned(),
         limit: kind(USER_LIMITS, name)?,
-        value: if set { value(context)? } else { None },
+        value: value(context)?,
     };
     context.change_settings(command).await?;
     Ok(ApiResponse::NoContent)
@@ -86,7 +67,11 @@ fn render(names: LimitNames, values: [Option<i64>; 2]) -> Map<String, Value> {
     set.collect()
 }
 
+/// Returns the value that a request gives a limit. A `DELETE` has none.
 fn value(context: &Context) -> Result<Option<i64>, ApiError> {
+    if context.is_method("DELETE") {
+        return Ok(None);
+    }
     context.request.require_json_content_type()?;
     let body = context.request.object()?;
     body.require(&["value"])?;

@@ -68,9 +68,8 @@ pub async fn write(context: &Context, vhost: &str, user: &str) -> HandlerResult 
 }
 
 pub async fn delete(context: &Context, vhost: &str, user: &str) -> HandlerResult {
-    if !user_matches(context, user, |user| user.permissions.contains_key(vhost)) {
-        return Err(ApiError::not_found());
-    }
+    let exists = user_matches(context, user, |user| user.permissions.contains_key(vhost));
+    require_found(exists)?;
     let (user, vhost) = (user.to_owned(), vhost.to_owned());
     let clear = TopologyCommand::ClearPermissions { user, vhost };
     context.change_topology(clear).await?;
@@ -108,11 +107,9 @@ async fn clear_topics(
     user: &str,
     exchange: Option<&str>,
 ) -> HandlerResult {
-    if !user_matches(context, user, |user| {
+    require_found(user_matches(context, user, |user| {
         has_topic_permissions(user, vhost, exchange)
-    }) {
-        return Err(ApiError::not_found());
-    }
+    }))?;
     let clear = SettingsCommand::ClearTopicPermissions {
         user: user.to_owned(),
         vhost: vhost.to_owned(),

@@ -25,9 +25,14 @@ const QUEUE_TYPES: [&str; 3] = ["classic", "quorum", "stream"];
 /// The key of a virtual host's deletion protection.
 pub const PROTECTED: &str = "protected_from_deletion";
 
-pub async fn get(context: &Context, name: &str) -> HandlerResult {
+/// Returns a virtual host's settings, or fails with 404.
+fn find_settings(context: &Context, name: &str) -> Result<VhostSettings, ApiError> {
     let known = context.read_topology(|topology| topology.vhost_table().settings(name).cloned());
-    let settings = known.ok_or_else(ApiError::not_found)?;
+    known.ok_or_else(ApiError::not_found)
+}
+
+pub async fn get(context: &Context, name: &str) -> HandlerResult {
+    let settings = find_settings(context, name)?;
     let stats = cluster_stats(context, Some(name)).await;
     context.object_response(row(name, &settings, &stats, &node_states(context)))
 }
@@ -350,10 +355,7 @@ async fn grant_full_permissions(context: &Context, name: &str) -> Result<(), Api
 }
 
 pub async fn delete(context: &Context, name: &str) -> HandlerResult {
-    let known =
-        context.read_topology(|topology: &Topology| topology.vhost_table().settings(name).cloned());
-    let settings = known.ok_or_else(ApiError::not_found)?;
-    if settings.protected {
+    if find_settings(context, name)?.protected {
         let reason = format!(
             "Refusing to delete virtual host '{name}' because it is protected from deletion"
         );

@@ -196,9 +196,8 @@ fn consumer_row(
 ) -> ConsumerRow {
     let number = channel.state.number;
     let record = record(api, consumer.queue);
-    let single = record
-        .as_ref()
-        .is_some_and(|record| api.node.cluster.policies().config_of(record).single_active);
+    let config = record.as_ref().map(|record| api.node.queue_config(record));
+    let single = config.as_ref().is_some_and(|config| config.single_active);
     let is_active = match (&record, single) {
         (Some(record), true) => active_consumer(api, record)
             .is_none_or(|active_consumer| active_consumer == consumer.id),
@@ -212,9 +211,7 @@ fn consumer_row(
     };
     let lag = record.as_ref().map(|record| lag(api, record, consumer.id));
     let (unsettled, age) = lag.unwrap_or_default();
-    let timeout = record
-        .as_ref()
-        .map(|record| api.node.queue_config(record).visibility);
+    let timeout = config.map(|config| config.visibility);
     let (vhost, queue) = record.map_or_else(Default::default, |record| {
         (record.vhost.to_string(), record.name)
     });
@@ -306,7 +303,7 @@ pub async fn consumers_of(context: &Context, record: &QueueRecord) -> Vec<Consum
 pub async fn consumers_by_id(context: &Context, record: &QueueRecord) -> Map<String, Value> {
     let filter = peers::visibility_filter(context, Some(record.vhost.to_string()));
     let request = NodeQuery::Holders {
-        filter: filter.clone(),
+        filter,
         queue: Some(record.id.0),
     };
     let mut consumers_by_id = Map::new();

@@ -481,7 +481,6 @@ pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
         exclusive_consumer_tag: tag(|consumer| consumer.exclusive),
         single_active_consumer_tag: tag(|consumer| consumer.activity_status == "single_active"),
     });
-    row.settings = values::from_table(&record.settings.values);
     row.details = Some(QueueDetails {
         consumer_details: consumers,
         publishers,

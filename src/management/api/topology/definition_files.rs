@@ -33,14 +33,6 @@ pub fn files(path: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Checks the syntax of a definitions file, and returns a warning if it defines nothing.
-///
-/// # Errors
-/// As for [`read_file`].
-pub fn check_file(path: &Path) -> Result<Option<&'static str>, String> {
-    read_file(path).map(|(_, warning)| warning)
-}
-
 /// Parses a definitions file. Also returns a warning if it defines nothing.
 ///
 /// # Errors

@@ -110,12 +110,7 @@ pub async fn import_at_startup(api: &Arc<Api>, files: Vec<Document>) -> Result<(
         .sync_topology()
         .await
         .map_err(BrokerError::from)?;
-    if api.read_topology(|topology| {
-        topology
-            .parameter_table()
-            .globals()
-            .any(|global| global == (&*name, &value))
-    }) {
+    if api.read_topology(|topology| topology.parameter_table().global(&name) == Some(&value)) {
         tracing::info!("the definitions have not changed since their last import, and are skipped");
         return Ok(());
     }

@@ -97,6 +97,11 @@ pub fn parameter_warnings(
     value: &Value,
 ) -> Vec<String> {
     let mut found = Vec::new();
+    let mut warn = |part: &str, reason: &str| {
+        found.push(format!(
+            "{part}{component} '{name}' in vhost '{vhost}' has no effect: {reason}"
+        ));
+    };
     let stored = values::to_amqp(value).unwrap_or(AMQPValue::Void);
     let policies = || {
         topology
@@ -114,36 +119,28 @@ pub fn parameter_warnings(
     let ignored = uris
         .filter_map(|uri| BrokerUri::parse(uri.as_str()?).ok())
         .flat_map(|uri| uri.ignored);
-    found.extend(ignored.map(|key| {
-        (
-            format!("the URI parameter `{key}` of "),
-            "it is unknown, or it needs an amqps URI".to_owned(),
-        )
-    }));
+    for key in ignored {
+        let reason = "it is unknown, or it needs an amqps URI";
+        warn(&format!("the URI parameter `{key}` of "), reason);
+    }
     match component {
         UPSTREAMS => {
             if let Err(error) = Upstream::parse(vhost, name, &stored) {
-                found.push((String::new(), error));
+                warn("", &error);
             } else if !policies().any(|policy| {
                 upstreams_of(topology, vhost, &policy.definition)
                     .iter()
                     .any(|one| one.name == name)
             }) {
-                found.push((String::new(), UNSELECTED.to_owned()));
+                warn("", UNSELECTED);
             }
-            found.extend(value.get("ha-policy").map(|_| {
-                (
-                    "`ha-policy` of ".to_owned(),
-                    "set `queue-type` to `quorum` instead".to_owned(),
-                )
-            }));
+            if value.get("ha-policy").is_some() {
+                warn("`ha-policy` of ", "set `queue-type` to `quorum` instead");
+            }
         }
-        UPSTREAM_SETS if name == "all" => found.push((
-            String::new(),
-            "the set `all` always holds every upstream".to_owned(),
-        )),
+        UPSTREAM_SETS if name == "all" => warn("", "the set `all` always holds every upstream"),
         UPSTREAM_SETS => match set_members(name, &stored) {
-            Err(error) => found.push((String::new(), error)),
+            Err(error) => warn("", &error),
             Ok(members) => {
                 let unknown = members.iter().filter(|(upstream, _)| {
                     topology
@@ -151,12 +148,9 @@ pub fn parameter_warnings(
                         .parameter(UPSTREAMS, vhost, upstream)
                         .is_none()
                 });
-                found.extend(unknown.map(|(upstream, _)| {
-                    (
-                        format!("'{upstream}' in "),
-                        "there is no such upstream".to_owned(),
-                    )
-                }));
+                for (upstream, _) in unknown {
+                    warn(&format!("'{upstream}' in "), "there is no such upstream");
+                }
                 let selects = |policy: &Policy| {
                     policy
                         .definition
@@ -165,9 +159,9 @@ pub fn parameter_warnings(
                         .and_then(leveret_amqp::value::as_text)
                         == Some(name)
                 };
-                found.extend(
-                    (!policies().any(selects)).then(|| (String::new(), UNSELECTED.to_owned())),
-                );
+                if !policies().any(selects) {
+                    warn("", UNSELECTED);
+                }
             }
         },
         "vhost-limits" => {
@@ -176,21 +170,14 @@ pub fn parameter_warnings(
                 .into_iter()
                 .flatten()
                 .filter(|(key, _)| !["max-connections", "max-queues"].contains(&key.as_str()));
-            found.extend(unknown.map(|(key, _)| {
-                (
-                    format!("`{key}` of "),
-                    "the limits are max-connections and max-queues".to_owned(),
-                )
-            }));
+            for (key, _) in unknown {
+                let reason = "the limits are max-connections and max-queues";
+                warn(&format!("`{key}` of "), reason);
+            }
         }
         _ => {}
     }
     found
-        .into_iter()
-        .map(|(part, reason)| {
-            format!("{part}{component} '{name}' in vhost '{vhost}' has no effect: {reason}")
-        })
-        .collect()
 }
 
 /// Returns the warnings about all policies and parameters.

@@ -123,6 +123,10 @@ pub(crate) fn invalid(reason: &(impl Display + ?Sized)) -> ApiError {
     ApiError::bad_request(format!("Validation failed\n\n{reason}\n"))
 }
 
+fn require_valid<T>(parsed: Result<T, impl Display>) -> Result<(), ApiError> {
+    parsed.map(drop).map_err(|reason| invalid(&reason))
+}
+
 /// Wraps the reason of a 400 error in RabbitMQ's "Validation failed" text.
 pub fn as_validation_error(error: ApiError) -> ApiError {
     match (error.status.as_u16(), error.reason.as_str()) {
@@ -306,21 +310,14 @@ pub fn parameter_commands(
         return Err(invalid(&format!("uri should be list, actually was {uri}")));
     }
     let value = values::to_amqp(value)?;
-    if component == COMPONENT {
-        ShovelDefinition::parse(name, &value).map_err(|reason| invalid(&reason))?;
-    }
     match component {
-        UPSTREAMS => Upstream::parse(vhost, name, &value).map(drop),
-        UPSTREAM_SETS => set_members(name, &value).map(drop),
-        _ => Ok(()),
+        COMPONENT => require_valid(ShovelDefinition::parse(name, &value))?,
+        UPSTREAMS => require_valid(Upstream::parse(vhost, name, &value))?,
+        UPSTREAM_SETS => require_valid(set_members(name, &value))?,
+        TOPICS => require_valid(Topic::read(name, &value))?,
+        SUBSCRIPTIONS => require_valid(Subscription::read(name, &value))?,
+        _ => {}
     }
-    .map_err(|reason| invalid(&reason))?;
-    match component {
-        TOPICS => Topic::read(name, &value).map(drop),
-        SUBSCRIPTIONS => Subscription::read(name, &value).map(drop),
-        _ => Ok(()),
-    }
-    .map_err(|reason| invalid(&reason))?;
     Ok(vec![SettingsCommand::PutParameter {
         component: component.to_owned(),
         vhost: vhost.to_owned(),

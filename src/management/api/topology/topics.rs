@@ -15,16 +15,14 @@ use crate::api::{Api, Context, HandlerResult};
 use leveret_api_types::rows::QueueSubscription;
 use leveret_base::Timestamp;
 use leveret_pubsub::push::DeliveryStats;
-use leveret_pubsub::topics::{SUBSCRIPTIONS, Subscription, TOPICS, Topic};
+use leveret_pubsub::topics::{Subscription, TOPICS, Topic};
 use leveret_topology::QueueRecord;
 
 /// The maximum number of subscriptions in one request to the other nodes.
 const ROWS_PER_CHUNK: usize = 500;
 
 fn find_topic(context: &Context, vhost: &str, name: &str) -> Result<Topic, ApiError> {
-    let topic = context.read_topology(|all| {
-        Topic::read(name, all.parameter_table().parameter(TOPICS, vhost, name)?).ok()
-    });
+    let topic = context.read_topology(|topology| Topic::find(topology, vhost, name));
     topic.ok_or_else(ApiError::not_found)
 }
 
@@ -39,10 +37,7 @@ struct ListedSubscription {
 /// Returns a virtual host's subscriptions whose `TOPIC/NAME` starts with `prefix`.
 fn find_subscriptions(context: &Context, vhost: &str, prefix: &str) -> Vec<ListedSubscription> {
     context.read_topology(|topology| {
-        let all = topology
-            .parameter_table()
-            .parameters_with_prefix(SUBSCRIPTIONS, vhost, prefix);
-        let all = all.filter_map(|(key, value)| Subscription::read(key, value).ok());
+        let all = Subscription::with_prefix(topology, vhost, prefix);
         let listed = |record: Subscription| ListedSubscription {
             vhost: vhost.to_owned(),
             key: record.key(),

@@ -139,7 +139,7 @@ const TABLE: &[ApiRoute] = table! {
     "vhost-limits": GET Any limits::list_vhost_limits();
     "vhost-limits/{v}": GET Vhost limits::list_vhost_limits();
     "vhost-limits/*/*" "limit {2} of vhost {1}":
-        PUT Admin "set" limits::set_vhost_limit(vhost, name), DELETE Admin "delete" limits::clear_vhost_limit(vhost, name);
+        PUT Admin "set" limits::change_vhost_limit(vhost, name), DELETE Admin "delete" limits::change_vhost_limit(vhost, name);
 
     "users": GET Admin users::list_all();
     "users/without-permissions": GET Admin users::without_permissions();
@@ -150,7 +150,7 @@ const TABLE: &[ApiRoute] = table! {
     "user-limits": GET Any limits::list_user_limits();
     "user-limits/*": GET Any limits::get_user_limits(name);
     "user-limits/*/*" "limit {2} of user {1}":
-        PUT Admin "set" limits::set_user_limit(user, name), DELETE Admin "delete" limits::clear_user_limit(user, name);
+        PUT Admin "set" limits::change_user_limit(user, name), DELETE Admin "delete" limits::change_user_limit(user, name);
     "permissions": GET Admin permissions::list_all();
     "permissions/*/*" "permissions of user {2} in vhost {1}":
         GET Admin permissions::get(vhost, user), PUT Admin "set" permissions::write(vhost, user),
