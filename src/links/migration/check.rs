@@ -125,8 +125,7 @@ pub(crate) async fn check(
     check_definitions(node, host, &document, &mut check.warnings);
     check_queues(&queues, request, &mut check.warnings);
     let largest = moved().filter(|queue| {
-        queue.number("message_bytes")
-            > size_max.saturating_mul(queue.counts().ready + queue.counts().unacknowledged)
+        queue.number("message_bytes") > size_max.saturating_mul(queue.counts().messages())
     });
     report(
         &mut check.warnings,

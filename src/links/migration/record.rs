@@ -13,15 +13,12 @@ use leveret_amqp::AMQPValue;
 use leveret_amqp::value::{as_text, long_string};
 use leveret_api_types::migration::{MigrationPhase, MigrationRequest, MigrationStatus};
 use leveret_core::{Broker, DirectClient};
-use leveret_topology::{MIGRATION, SettingsCommand, TopologyCommand};
+use leveret_topology::{MIGRATION, ParameterKey, SettingsCommand, TopologyCommand};
 
 const STATUS: &str = "leveret-migration-status";
 /// The name of a section of the definitions follows this prefix.
 const COPIED: &str = "leveret-migration-copied-";
 const NO_KEY: &str = "this node cannot use the cluster's key, which protects the source's password; give all nodes the same secret";
-
-/// The component, vhost and name of a runtime parameter.
-pub(crate) type ParameterKey = (String, String, String);
 
 /// The operator's request.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
