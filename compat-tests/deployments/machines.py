@@ -8,6 +8,7 @@ import os
 import subprocess
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 
 from tools import TOOLS
@@ -68,6 +69,15 @@ def own_groups():
             if (kind == "cgroup" and set(controllers.split(",")) <= set(options.split(","))) or (kind == "cgroup2" and not controllers):
                 groups[controllers] = Path(place + path)
     return groups
+
+
+def remove_group(directory):
+    """Returns whether it could remove a control group, which stays busy until the last thread of its processes has ended."""
+    try:
+        directory.rmdir()
+    except OSError:
+        return not directory.exists()
+    return True
 
 
 class Machine:
@@ -143,5 +153,4 @@ class Machine:
         subprocess.run(["ip", "link", "delete", self.name], stderr=subprocess.DEVNULL)
         for group in self.groups:
             for directory, _, _ in group.walk(top_down=False):
-                until(lambda directory=directory: not (directory / "cgroup.procs").read_text(), f"{directory} is empty", 60)
-                directory.rmdir()
+                until(partial(remove_group, directory), f"{directory} is removed", 60)
