@@ -21,6 +21,7 @@ const SHIFT_EVERY_S: u64 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The reason for the end of a consumer that the client has cancelled.
 const UNSUBSCRIBED: &str = "it unsubscribed";
+const LEFT: &str = "it left";
 
 struct Consumer {
     world: World,
@@ -81,6 +82,9 @@ pub async fn run(world: World, queue: usize) {
             let end = consumer.consume().await;
             world.with(|state| state.history.consumer_ends(number));
             world.note(&format!("consumer {number} ended: {end}"));
+            if end == LEFT {
+                world.with(|state| state.history.departures.insert(queue, state.now));
+            }
             may_lose &= end != UNSUBSCRIBED;
         }
         if may_lose {
@@ -147,7 +151,7 @@ impl Consumer {
                     match self.world.random_in(0..400) {
                         _ if self.world.phase() != Phase::Load => {}
                         0 if may_stall => pause(&self.world, 1..1500).await,
-                        1 => return "it left".to_owned(),
+                        1 => return LEFT.to_owned(),
                         _ => {}
                     }
                 }

@@ -22,6 +22,7 @@ pub enum Exemption {
     RepeatThroughLink,
 
     OrderAcrossPartition,
+    OrderAfterDeparture,
     OrderFromLeasePool,
     OrderOfLateAbandonedSend,
     OrderOfMovedDeadLetters,

@@ -167,6 +167,8 @@ pub struct History {
     pub transfers: BTreeMap<u64, (Duration, Duration)>,
     /// The last time at which each queue had a lease pool on each node.
     pub pools: BTreeMap<(String, usize), Duration>,
+    /// For each queue, the last time at which a consumer closed its connection without having cancelled.
+    pub departures: BTreeMap<usize, Duration>,
     /// The node of each consumer.
     consumers: BTreeMap<u64, usize>,
     /// Number of deliveries whose order was checked.
@@ -190,6 +192,7 @@ impl History {
             clocks_jumped: false,
             transfers: BTreeMap::new(),
             pools: BTreeMap::new(),
+            departures: BTreeMap::new(),
             consumers: BTreeMap::new(),
             ordered: 0,
         }
@@ -460,11 +463,15 @@ impl History {
                     *name == queue.name && Some(at) != own && *last >= record.published
                 })
         };
+        // What the broker had not yet read for a consumer that left returns without the flag `redelivered`.
+        let may_have_returned = !queue.exclusive()
+            && (self.departures.get(&id.queue)).is_some_and(|left| *left >= record.published);
         match sequence.numbers.insert(publisher, id.number) {
             Some(before)
                 if before >= id.number
                     && !Exemption::OrderAcrossPartition.applies_if(may_overtake(before))
-                    && !Exemption::OrderFromLeasePool.applies_if(was_pooled_elsewhere()) =>
+                    && !Exemption::OrderFromLeasePool.applies_if(was_pooled_elsewhere())
+                    && !Exemption::OrderAfterDeparture.applies_if(may_have_returned) =>
             {
                 Err(format!(
                     "order: consumer {} received {id} after number {before}",
