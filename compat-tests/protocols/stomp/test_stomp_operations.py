@@ -137,10 +137,12 @@ def test_a_half_read_message_is_finished_during_a_memory_alarm_but_the_next_one_
 
 
 def test_a_client_that_falls_silent_within_a_message_is_closed_during_a_memory_alarm(own, queue):
-    sender = own.connect({"heart-beat": "3000,0"})
+    sender = own.connect()
     sender.stream.write(encode("SEND", {"destination": queue}, b"x" * 300_000)[:200_000])
+    wait_for(lambda: own.row_of(sender)["recv_oct"] >= 200_000, "the first part to be read")
     ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1")
-    assert sender.remaining() == []
+    [error] = sender.remaining()
+    assert b"made no progress" in error.body
 
 
 def test_a_trace_follows_a_message_from_send_to_acknowledgement(leveret_stomp, name, queue):

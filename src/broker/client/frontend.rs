@@ -121,7 +121,7 @@ pub trait Frontend: Send {
     /// Reports that the block from [`Self::set_blocked`] applies to a message that this client has already published.
     fn block_publisher(&mut self) {}
 
-    /// Returns whether the block has stopped the front end in the middle of a message, which it keeps in memory.
+    /// Returns whether the block has found the front end in the middle of a message, which it keeps in memory.
     fn is_blocked_within_message(&self) -> bool {
         false
     }

@@ -84,7 +84,7 @@ pub struct Session {
     pub(super) close_reason: Option<String>,
     /// Channels with confirms to flush.
     pub(super) dirty: Vec<ChannelId>,
-    alarm: Option<String>,
+    pub(super) alarm: Option<String>,
     /// The connection sent content during a resource alarm. Nothing is read until the alarm clears.
     pub(super) blocked: bool,
     /// Whether the last content frame was a part of a body, but not its end.

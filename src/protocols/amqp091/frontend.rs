@@ -112,7 +112,7 @@ impl Frontend for Session {
     }
 
     fn is_blocked_within_message(&self) -> bool {
-        self.blocked && self.is_within_body
+        self.alarm.is_some() && self.is_within_body
     }
 
     fn allow_finishing_message(&mut self, is_allowed: bool) {

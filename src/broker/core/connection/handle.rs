@@ -365,6 +365,9 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     #[inline]
     pub fn record_read(&mut self, bytes: usize) {
         self.core().apply_alarms();
+        if let Some(request) = &mut self.connection.turn_request {
+            request.read_bytes += bytes;
+        }
         let tally = &mut self.connection.io.context.tally;
         tally.bytes_in += bytes as u64;
         tally.reads += 1;

@@ -40,7 +40,7 @@ use crate::consume::Receivers;
 use crate::node::Broker;
 use crate::node::access::clients::{ChannelView, ConnectionCommand, ConnectionDetails, Endpoints};
 use crate::node::caller::Caller;
-use crate::node::limits::reading_turn;
+use crate::node::limits::reading_turn::TurnRequest;
 use crate::node::lost_queues::EXCLUSIVE_QUEUE_LOST;
 use crate::publish::context::ClientContext;
 use crate::work::{ClientIo, PendingWork, Posted, RequestTasks, Work};
@@ -71,8 +71,8 @@ pub(crate) struct Connection<F: ?Sized = dyn Frontend> {
     events: Vec<Event>,
     /// The exclusive queues that it has declared.
     exclusive: HashSet<QueueId>,
-    /// The time at which it next asks for the turn to finish a half-read message.
-    asks_for_turn_at: Option<Instant>,
+    /// Its request for the turn to finish a half-read message.
+    turn_request: Option<Box<TurnRequest>>,
     /// Whether its resources have all been released.
     cleaned_up: bool,
     io: ClientIo<F>,
@@ -98,7 +98,7 @@ impl<F> Connection<F> {
             signals: NodeSignals::new(node.alarm.clone(), stopping, waker.clone()),
             events: Vec::new(),
             exclusive: HashSet::default(),
-            asks_for_turn_at: None,
+            turn_request: None,
             cleaned_up: false,
             io: ClientIo {
                 node: Arc::clone(node),
@@ -129,7 +129,7 @@ impl Connection {
 
     /// Sends the connection's commands to their broker sets.
     fn flush(&mut self) {
-        if self.gate.is_blocked() || self.asks_for_turn_at.is_some() {
+        if self.gate.is_blocked() || self.turn_request.is_some() {
             self.ask_for_reading_turn();
         }
         self.io.context.flush_commands();
@@ -248,7 +248,7 @@ impl Connection {
             self.receivers.consumers.deadline(),
             self.io.context.routes.valid_until,
             self.authorization.deadline(),
-            self.asks_for_turn_at,
+            self.turn_request.as_ref().map(|request| request.asks_at),
         ];
         if let Some(at) = deadlines.into_iter().flatten().min() {
             self.signals.arm(at);
@@ -316,7 +316,7 @@ impl Connection {
     }
 
     fn handle_deadlines(&mut self, now: Instant) {
-        if self.asks_for_turn_at.is_some() {
+        if self.turn_request.is_some() {
             self.ask_for_reading_turn();
         }
         let io = &mut self.io;
@@ -354,7 +354,7 @@ impl Connection {
             .set_blocked(self.gate.update_blocked(held.as_deref(), alarm));
     }
 
-    /// Lets the front end finish a half-read message during a memory alarm, when it has the [turn](reading_turn).
+    /// Lets the front end finish a half-read message during a memory alarm, when it has the turn.
     fn ask_for_reading_turn(&mut self) {
         let (node, id, now) = (
             &self.io.node,
@@ -364,12 +364,19 @@ impl Connection {
         let alarm = *node.alarm.borrow();
         let wants_turn =
             alarm.memory && !alarm.disk && self.io.frontend.is_blocked_within_message();
-        if !wants_turn && self.asks_for_turn_at.is_some() {
+        if !wants_turn && self.turn_request.take().is_some() {
             node.memory.reading_turn.end(id);
         }
-        self.asks_for_turn_at = wants_turn.then(|| now + reading_turn::RETRY_INTERVAL);
         let has_turn = wants_turn && node.memory.reading_turn.ask(id, now);
         self.io.frontend.allow_finishing_message(has_turn);
+        let new_request = || Box::new(TurnRequest::new(now));
+        if wants_turn
+            && (self.turn_request.get_or_insert_with(new_request)).has_stalled(has_turn, now)
+        {
+            self.turn_request = Some(new_request());
+            let reason = "a half-sent message made no progress during a memory alarm";
+            self.io.frontend.shut_down(&BrokerError::forced(reason));
+        }
     }
 
     fn details(&self) -> ConnectionDetails {

@@ -329,10 +329,8 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 is_listening,
                 is_reading,
             } => {
-                // A client is not silent while the broker refuses to read from it, or while its bytes arrive unread. One that has stopped
-                // within a message is, because that message could keep an alarm up.
-                let has_stopped = self.session().is_blocked_within_message() && wire.unread() == 0;
-                if (!is_listening && self.session().has_room() && !has_stopped)
+                // A client is not silent while the broker refuses to read from it, or while its bytes arrive unread.
+                if (!is_listening && self.session().has_room())
                     || (!is_reading && self.traffic.has_new_unread(wire))
                 {
                     self.session().io().timers.received();

@@ -1,7 +1,7 @@
 //! Lets half-read messages finish during a memory alarm, one at a time.
 //!
 //! They would otherwise keep the alarm up for ever, because only a complete message leaves memory. If all continued at once, the node could
-//! grow by the greatest message for each connection.
+//! grow by the greatest message for each connection. A connection that does not use its turns is closed, which frees its message too.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,9 +10,48 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A connection that wants the turn asks for it at this interval.
-pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest turn, so that a stalled client delays the others only briefly.
 const TURN_MAX: Duration = Duration::from_secs(3);
+/// A message has stalled if less than this much of it arrives in that time. Heartbeats stay below the size.
+const PROGRESS_BYTES: usize = 4096;
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// A client that has waited for its turn gets this long to continue.
+const RESUMPTION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// One connection's wish for the turn.
+#[derive(Debug)]
+pub(crate) struct TurnRequest {
+    /// The time at which it asks again.
+    pub asks_at: Instant,
+    /// What it has read since its last progress.
+    pub read_bytes: usize,
+    progress_at: Instant,
+    waited_at: Instant,
+}
+
+impl TurnRequest {
+    pub fn new(now: Instant) -> Self {
+        Self {
+            asks_at: now,
+            read_bytes: 0,
+            progress_at: now,
+            waited_at: now,
+        }
+    }
+
+    /// Notes the answer to the request, and returns whether the message has stalled.
+    pub fn has_stalled(&mut self, has_turn: bool, now: Instant) -> bool {
+        self.asks_at = now + RETRY_INTERVAL;
+        if self.read_bytes >= PROGRESS_BYTES {
+            (self.read_bytes, self.progress_at) = (0, now);
+        }
+        if !has_turn {
+            self.waited_at = now;
+        }
+        now >= self.progress_at + STALL_TIMEOUT && now >= self.waited_at + RESUMPTION_TIMEOUT
+    }
+}
 
 /// The connections that want the turn, in the order in which they get it.
 #[derive(Debug, Default)]
@@ -79,5 +118,20 @@ mod test {
             turn.ask(3, start + Duration::from_secs(11)),
             "the second has closed"
         );
+    }
+
+    #[test]
+    fn a_message_stalls_only_if_its_client_leaves_a_turn_unused() {
+        let start = Instant::now();
+        let mut request = TurnRequest::new(start);
+        let mut has_stalled = |seconds, has_turn, bytes| {
+            request.read_bytes += bytes;
+            request.has_stalled(has_turn, start + Duration::from_secs(seconds))
+        };
+        assert!(!has_stalled(100, false, 0), "it has only waited");
+        assert!(!has_stalled(101, true, 0));
+        assert!(!has_stalled(102, true, PROGRESS_BYTES));
+        assert!(!has_stalled(121, true, 8));
+        assert!(has_stalled(122, true, 8), "heartbeats are no progress");
     }
 }
