@@ -38,21 +38,26 @@ pub(super) const TIMES_MAX: u64 = 1 << 20;
 pub(super) const RECORD_BYTES_MAX: usize = 1 << 20;
 
 macro_rules! table {
-    ($(#[$about:meta])* $name:ident { $($(#[$doc:meta])* $variant:ident = $code:literal $text:literal,)* }) => {
+    ($(#[$about:meta])* $name:ident { $($(#[$doc:meta])* $variant:ident = $code:literal,)* }) => {
         $(#[$about])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(u8)]
         pub enum $name { $($(#[$doc])* $variant = $code,)* }
 
         impl $name {
+            fn of(code: u8) -> Option<Self> {
+                match code { $($code => Some(Self::$variant),)* _ => None }
+            }
+        }
+    };
+    ($(#[$about:meta])* $name:ident { $($(#[$doc:meta])* $variant:ident = $code:literal $text:literal,)* }) => {
+        table! { $(#[$about])* $name { $($(#[$doc])* $variant = $code,)* } }
+
+        impl $name {
             /// The name used in API responses.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $text,)* }
-            }
-
-            fn of(code: u8) -> Option<Self> {
-                match code { $($code => Some(Self::$variant),)* _ => None }
             }
         }
     };
@@ -98,52 +103,52 @@ table! {
     /// A field of a trace event.
     Field {
         /// Vhost.
-        Vhost = 1 "vhost",
+        Vhost = 1,
         /// Exchange it was published to.
-        Exchange = 2 "exchange",
+        Exchange = 2,
         /// Routing key.
-        RoutingKey = 3 "routing_key",
+        RoutingKey = 3,
         /// Queue it happened in.
-        Queue = 4 "queue",
+        Queue = 4,
         /// A destination queue. The field is repeated for each one.
-        To = 5 "queues",
+        To = 5,
         /// User.
-        User = 6 "user",
+        User = 6,
         /// The connection's name, made of its two addresses.
-        Connection = 7 "connection",
+        Connection = 7,
         /// Tag of the consumer.
-        ConsumerTag = 8 "consumer_tag",
+        ConsumerTag = 8,
         /// The reason for the event.
-        Reason = 9 "reason",
+        Reason = 9,
         /// Properties and headers, as received.
-        Properties = 10 "properties",
+        Properties = 10,
         /// The client-provided connection name.
-        Client = 11 "client",
+        Client = 11,
         /// The differences between the properties of the messages that the event represents: the length of their common prefix as a varint,
         /// then a blob with the remainder for each message except the first.
-        Tails = 12 "tails",
+        Tails = 12,
         /// Channel number.
-        Channel = 0x81 "channel",
+        Channel = 0x81,
         /// The lease deadline, in Unix milliseconds.
-        LeasedUntil = 0x82 "leased_until",
+        LeasedUntil = 0x82,
         /// 1 if the message was delivered before.
-        Redelivered = 0x83 "redelivered",
+        Redelivered = 0x83,
         /// Message TTL in the queue named by the preceding field, in ms.
-        TimeToLive = 0x84 "message_ttl",
+        TimeToLive = 0x84,
         /// Bytes of the body.
-        Size = 0x85 "payload_bytes",
+        Size = 0x85,
         /// The consumer that holds the lease.
-        Consumer = 0x86 "consumer",
+        Consumer = 0x86,
         /// The delivery number of the lease.
-        Number = 0x87 "delivery",
+        Number = 0x87,
         /// A message count.
-        Messages = 0x88 "messages",
+        Messages = 0x88,
         /// Duration of the lease from the time of the event, in ms.
-        LeasedFor = 0x89 "leased_for",
+        LeasedFor = 0x89,
         /// Number of messages that the event represents. They have consecutive UIDs and, if leased, consecutive delivery numbers.
-        Times = 0x8a "times",
+        Times = 0x8a,
         /// Publish time of the oldest message that a rewind affected, in Unix milliseconds.
-        FirstPublished = 0x8b "first_published_at",
+        FirstPublished = 0x8b,
     }
 }
 

@@ -11,6 +11,7 @@ pub mod keys;
 pub mod login_test;
 pub mod messages;
 pub mod migration;
+pub mod overview;
 pub mod rabbitmq;
 pub mod rows;
 pub mod sets;
@@ -19,5 +20,6 @@ pub mod status;
 #[cfg(test)]
 mod test;
 pub mod tier;
+pub mod trace;
 #[cfg(test)]
 mod typescript_test;

@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use ts_rs::{Config, TS, TypeVisitor};
 
-use crate::{balance, configuration, doctor, keys, rows, sets};
+use crate::{balance, configuration, doctor, keys, messages, overview, rows, sets, trace};
 
 const PATH: &str = "../../../compat-tests/page/api.d.ts";
 const HEADER: &str = "\
@@ -65,7 +65,8 @@ fn web_ui_has_the_current_types() {
         rows::{QueueReplicas, QueueCounts, QueueStatistics, QueueConsumerTags, QueueDetails, NodeProcess},
         rows::{UserRow, PermissionRow, TopicPermissionRow, PolicyRow},
         balance::{BalanceReport}, configuration::{ConfigurationRow}, doctor::{DoctorReport},
-        keys::{AccessKeyRow, CreatedAccessKey}, sets::{SetStatus}
+        keys::{AccessKeyRow, CreatedAccessKey}, sets::{SetStatus},
+        messages::{MessagePage, MessageRow}, overview::{Overview}, trace::{TracePage}
     }
     let current = HEADER.to_owned() + &all.1.into_values().collect::<String>();
     if env::var_os("UPDATE_TYPES").is_some() {
