@@ -61,6 +61,52 @@ type BindingRow = { source: string, vhost: string, destination: string, destinat
  */
 properties_key?: string | null, };
 
+type BrowsedMessage = {
+/**
+ * Its position in the log. The broker set and the position together identify it in the queue.
+ */
+position: string,
+/**
+ * Its broker set. Absent between nodes.
+ */
+set?: number | null,
+/**
+ * The time at which it entered the queue.
+ */
+published_at: number,
+/**
+ * The number of its deliveries.
+ */
+acquired_count: number,
+/**
+ * The number of its failed deliveries.
+ */
+delivery_count: number,
+/**
+ * The deadline of its lease.
+ */
+leased_until?: number | null,
+/**
+ * The end of its delay.
+ */
+visible_at?: number | null,
+/**
+ * Its expiry, if it is neither leased nor delayed.
+ */
+expires_at?: number | null,
+/**
+ * The reason why it was dead-lettered.
+ */
+reason?: string | null,
+/**
+ * Present if it has a holder. Null unless the holder is a consumer that the user may see.
+ */
+consumer?: ConsumerRow | null, exchange: string, routing_key: string, redelivered: boolean, properties: JsonValue, payload: string, payload_encoding: string, payload_bytes: number,
+/**
+ * Absent for a browsed message.
+ */
+message_count?: number | null, };
+
 type ChannelRow = { name: string, vhost: string, user: string, user_who_performed_action: string, node: string, state: string, number: number, connection_details: ConnectionName, confirm: boolean, transactional: boolean, prefetch_count: number, global_prefetch_count: number, consumer_count: number, messages_uncommitted: number, acks_uncommitted: number, messages_unacknowledged: number, messages_unconfirmed: number, pending_raft_commands: number, cached_segments: number, reductions: number, reductions_details: Rate, message_stats: { [key in string]: JsonValue }, consumer_details?: Array<ConsumerRow> | null, publishes?: Array<JsonValue> | null, deliveries?: Array<JsonValue> | null, };
 
 type ConfigurationRow = {
@@ -231,6 +277,8 @@ action: string, };
 
 type FindingKind = "majority" | "node" | "disk" | "memory" | "certificate" | "consumer" | "queue" | "connection" | "release" | "voters" | "shovel" | "subscription" | "placement" | "federation" | "setting" | "authentication" | "divergence" | "bucket" | "other";
 
+type ListenerRow = { node: string, protocol: string, ip_address: string, port: number, socket_opts: JsonValue, tls: boolean, };
+
 type MemberStatus = {
 /**
  * The node's name, unless the node has left the cluster.
@@ -261,6 +309,30 @@ last_applied: number | null,
  */
 log_bytes: number | null, };
 
+type MessagePage = {
+/**
+ * The messages.
+ */
+items: Array<BrowsedMessage>,
+/**
+ * The `skip` parameter for the next page. The last page has none.
+ */
+next: number | null,
+/**
+ * The number of messages that could not be read, if there were any.
+ */
+unreadable?: number | null,
+/**
+ * The unavailable broker sets whose partitions were left out, if there were any.
+ */
+skipped_sets?: Array<number>, };
+
+type MessageRow = { exchange: string, routing_key: string, redelivered: boolean, properties: JsonValue, payload: string, payload_encoding: string, payload_bytes: number,
+/**
+ * Absent for a browsed message.
+ */
+message_count?: number | null, };
+
 type NodeLoad = {
 /**
  * The node's name.
@@ -287,6 +359,8 @@ type NodeRow = { name: string, type: string, role: string, zone: string | null, 
  */
 memory?: JsonValue | null, } & NodeProcess & Sampled<'fd_used' | 'sockets_used' | 'proc_used' | 'mem_used' | 'disk_free'>;
 
+type ObjectTotals = { connections: number, queues: number, exchanges: number, channels?: number | null, consumers?: number | null, };
+
 type OutageSummary = {
 /**
  * The unreachable nodes, and the Raft groups that have no quorum.
@@ -300,6 +374,20 @@ effect: string,
  * The recommended next step.
  */
 action: string, };
+
+type Overview = { node: string, cluster_name: string, cluster_tags: { [key in string]: string }, node_tags: { [key in string]: string }, product_name: string, product_version: string, management_version: string, rabbitmq_version: string,
+/**
+ * Leveret's own release. The other versions are those that the node advertises to clients.
+ */
+leveret_version: string, erlang_version: string, erlang_full_version: string, crypto_lib_version: string, release_series_support_status: string, rates_mode: string, sample_retention_policies: SampleRetention, exchange_types: JsonValue, default_queue_type: string, disable_stats: boolean, enable_queue_totals: boolean, is_op_policy_updating_enabled: boolean, require_definition_json_extension: boolean, object_totals: ObjectTotals,
+/**
+ * Empty unless the user has the tag `monitoring` or `administrator`.
+ */
+listeners: Array<ListenerRow>,
+/**
+ * Empty in the same cases as `listeners`.
+ */
+contexts: Array<JsonValue>, message_stats?: JsonValue | null, churn_rates?: JsonValue | null, queue_totals?: JsonValue | null, statistics_db_event_queue?: number | null, };
 
 type Partition = {
 /**
@@ -388,6 +476,8 @@ delivery_limit?: JsonValue | null, open_files?: { [key in string]: JsonValue } |
 type QueueSubscription = { topic: string, name: string, };
 
 type Rate = { rate: number, };
+
+type SampleRetention = { global: Array<number>, basic: Array<number>, detailed: Array<number>, };
 
 type SetBalance = {
 /**
@@ -486,6 +576,118 @@ load: SetLoad | null, };
 type Severity = "critical" | "warning";
 
 type TopicPermissionRow = { user: string, vhost: string, exchange: string, write: string, read: string, };
+
+type TraceEvent = {
+/**
+ * The time of the event.
+ */
+time: number,
+/**
+ * Its kind, such as `published` or `acked`.
+ */
+event: string,
+/**
+ * The message's `x-message-uid`. An event of a whole queue has it only in a message's timeline.
+ */
+uid?: string,
+/**
+ * The node that recorded the event. The node that merges the traces adds it.
+ */
+node?: string,
+/**
+ * Whether the event was inferred from a deadline instead of being recorded.
+ */
+implied?: boolean,
+/**
+ * The virtual host.
+ */
+vhost?: string,
+/**
+ * The exchange to which the message was published.
+ */
+exchange?: string,
+/**
+ * The routing key with which it was published.
+ */
+routing_key?: string,
+/**
+ * The queue in which the event happened.
+ */
+queue?: string,
+/**
+ * The queues to which the message was routed.
+ */
+queues?: Array<string>,
+/**
+ * The message TTL of each of those queues that has one, in milliseconds.
+ */
+message_ttl?: { [key in string]: number },
+/**
+ * The size of the message's body.
+ */
+payload_bytes?: number,
+/**
+ * The user who caused the event.
+ */
+user?: string,
+/**
+ * The name of that user's connection, made of its two addresses.
+ */
+connection?: string,
+/**
+ * The name that the client gave to its connection.
+ */
+client?: string,
+/**
+ * The channel number.
+ */
+channel?: number,
+/**
+ * The tag of the consumer.
+ */
+consumer_tag?: string,
+/**
+ * Whether the message was delivered before.
+ */
+redelivered?: boolean,
+/**
+ * The lease, in the form `CONSUMER.NUMBER`.
+ */
+lease?: string,
+/**
+ * The lease's deadline.
+ */
+leased_until?: number,
+/**
+ * The reason for the event.
+ */
+reason?: string,
+/**
+ * The number of messages that a purge or a rewind affected.
+ */
+messages?: number,
+/**
+ * The publish time of the oldest message that a rewind affected.
+ */
+first_published_at?: number,
+/**
+ * The message's properties and headers.
+ */
+properties: JsonValue, };
+
+type TracePage = {
+/**
+ * The events, in time order.
+ */
+items: Array<TraceEvent>,
+/**
+ * The `since` parameter for the next page. The last page has none.
+ */
+next: number | null,
+/**
+ * Whether events of the listed messages are missing.
+ */
+incomplete?: boolean, };
 
 type UserRow = { name: string, password_hash: string, hashing_algorithm: string, tags: Array<string>, limits: JsonValue, };
 
