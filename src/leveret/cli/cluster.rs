@@ -27,7 +27,7 @@ pub fn run_cluster_command(
     node: Option<String>,
     command: ClusterCommand,
 ) -> Result<String, String> {
-    let json = command.json();
+    let json = matches!(command, ClusterCommand::Status { json: true });
     match command {
         ClusterCommand::Recover {
             zone: Some(zone),
@@ -196,12 +196,6 @@ pub enum ClusterCommand {
 }
 
 impl ClusterCommand {
-    /// Whether JSON output was requested.
-    #[must_use]
-    pub const fn json(&self) -> bool {
-        matches!(self, Self::Status { json: true })
-    }
-
     /// Converts the command to the request that is sent to the node.
     #[must_use]
     pub fn into_request(self) -> PeerRequest {

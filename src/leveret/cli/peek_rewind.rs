@@ -13,7 +13,7 @@ use super::ctl::client::{api_path, decode};
 use super::message::{api_call, api_send, delayed_hint, queue_exists, readable_body};
 use super::redrive::{MessageFilterArgs, TransferArgs};
 
-/// The message states that `peek` can show.
+/// The message states that `peek` can show. The API uses the same names.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub enum PeekState {
     /// Messages that are ready for delivery
@@ -113,18 +113,11 @@ fn message_count(count: u64) -> String {
 /// # Errors
 /// The queue does not exist or has no matching messages.
 pub fn peek(config: &Config, args: &PeekArgs) -> Result<String, String> {
-    let state = match args.state {
-        PeekState::Ready => "ready",
-        PeekState::Leased => "leased",
-        PeekState::Delayed => "delayed",
-        PeekState::Dead => "dead",
-        PeekState::Consumed => "consumed",
-        PeekState::Retained => "retained",
-    };
+    let state = args.state.to_possible_value().unwrap_or_default();
     let times = [("since", &args.since), ("until", &args.until)];
     let times = times.into_iter();
     let times = times.filter_map(|(name, time)| Some((name, time.as_deref()?)));
-    let mut query = format!("state={state}");
+    let mut query = format!("state={}", state.get_name());
     for (name, value) in times.chain(args.fits.conditions()) {
         query.push_str(&format!("&{name}={}", percent_encode(value)));
     }

@@ -8,7 +8,7 @@ use leveret::config::Config;
 use serde_json::{Value, json};
 
 use super::ctl::client::api_path;
-use super::message::{api_request, api_send};
+use super::message::{api_call, api_request, api_send};
 use leveret_api_types::tier::{RECALL_PARAMETER, SetTierStatus, TierReport, UNUSED_ADVICE};
 use leveret_bucket::{Bucket, BucketSettings};
 
@@ -38,8 +38,7 @@ pub enum TierCommand {
 
 fn report(config: &Config, method: &str, action: &[&str]) -> Result<TierReport, String> {
     let path = api_path(&[&["leveret", "tier"], action].concat());
-    let body = api_send(config, method, &path, &json!({}))?;
-    serde_json::from_value(body).map_err(|error| error.to_string())
+    api_call(config, method, &path, &json!({}))
 }
 
 fn sets(report: &TierReport) -> impl Iterator<Item = &SetTierStatus> {

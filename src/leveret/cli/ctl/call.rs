@@ -27,8 +27,6 @@ pub struct GlobalOptions {
     pub timeout: Option<u64>,
     /// `-t infinity`.
     pub no_timeout: bool,
-    /// `-q`: print no banner.
-    pub quiet: bool,
     /// The output format and options.
     pub output_options: OutputOptions,
     /// `--dry-run`.
@@ -63,6 +61,8 @@ pub struct Invocation {
 pub const TIMEOUT_S: u64 = 60;
 /// Time limit of [`Invocation::peek_status`].
 const PEEK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The usual pause between two attempts of [`Invocation::poll`].
+pub const POLL_PAUSE: Duration = Duration::from_millis(100);
 /// The longest timeout, and the wait for `--timeout infinity`, in seconds: one year.
 pub const LONGEST_WAIT_S: u64 = 365 * 24 * 3600;
 
@@ -159,8 +159,7 @@ impl Invocation {
     /// Prints what the command is about to do, unless the output is quiet or machine-readable.
     pub fn banner(&self, text: impl AsRef<str>) {
         let output_options = self.global.output_options;
-        if self.global.quiet || output_options.silent || output_options.format.is_machine_readable()
-        {
+        if output_options.silent || output_options.format.is_machine_readable() {
             return;
         }
         // A banner is optional, so ignore write errors such as a closed pipe.
@@ -394,19 +393,10 @@ impl Invocation {
             .map_err(CommandFailure::unavailable)
     }
 
-    /// Polls `condition` until it is true or `limit` has passed, and returns its last value.
+    /// Polls `condition`, with `pause` between two attempts, until it is true or `limit` has passed, and returns its last value.
     ///
     /// # Errors
     /// The first error that `condition` returns.
-    pub fn wait_until(
-        &self,
-        limit: Duration,
-        condition: impl FnMut() -> Result<bool, CommandFailure>,
-    ) -> Result<bool, CommandFailure> {
-        self.poll(limit, Duration::from_millis(100), condition)
-    }
-
-    /// Like [`Self::wait_until`], with this pause between two attempts.
     pub fn poll(
         &self,
         limit: Duration,

@@ -9,7 +9,7 @@ use super::inspect::{active_alarms, describe_alarm, local_node_name};
 use super::listener_checks::{
     check_port_connectivity, check_port_listener, check_protocol_listener,
 };
-use super::output::{CommandFailure, CommandOutput, check_passed, check_result, exit};
+use super::output::{CommandFailure, CommandOutput, check_failed, check_passed, exit};
 use super::spec::{BOTH, CommandSpec, DIAG, QUEUES, UPGRADE, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
@@ -168,11 +168,12 @@ fn check_running(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     ));
     let running = phase(call)? == Phase::Running;
     let text = running_text(call.node(), running);
-    let value = match running {
-        true => json!({"message": text}),
-        false => json!({"result": "error", "message": text}),
-    };
-    check_result(running, text, value)
+    if running {
+        let value = json!({"message": text});
+        return Ok(CommandOutput::TextAndJson(text, value));
+    }
+    let value = json!({"result": "error", "message": text});
+    check_failed(text, value)
 }
 
 fn is_running(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -219,7 +220,7 @@ fn run_alarm_check(call: &Invocation, local: bool) -> Result<CommandOutput, Comm
         lines.join("\n")
     );
     let value = json!({"result": "error", "alarms": lines, "message": format!("Node {node} reported {kind}")});
-    check_result(false, text, value)
+    check_failed(text, value)
 }
 
 /// Runs one of the management API's health checks.
@@ -235,7 +236,7 @@ pub fn run_api_check(
     }
     let (reason, mut value) = (failure_reason(&reply), reply.value);
     value["result"] = json!("error");
-    check_result(false, format!("{failure_text}: {reason}"), value)
+    check_failed(format!("{failure_text}: {reason}"), value)
 }
 
 fn check_virtual_hosts(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -273,17 +274,16 @@ fn check_certificate_expiration(call: &Invocation) -> Result<CommandOutput, Comm
 fn check_deprecated(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Checking if any deprecated features are used ...");
     let used = call.list("/api/deprecated-features/used")?;
+    if used.is_empty() {
+        let text = "Cluster reported no deprecated features in use".to_owned();
+        let value = json!({"result": "ok", "deprecated_features": used});
+        return Ok(CommandOutput::TextAndJson(text, value));
+    }
     let names = used.iter().filter_map(|row| row["name"].as_str());
     let names = names.collect::<Vec<_>>().join("\n");
-    let text = match used.is_empty() {
-        true => "Cluster reported no deprecated features in use".to_owned(),
-        false => format!("Cluster reported the following deprecated features in use:\n{names}"),
-    };
-    check_result(
-        used.is_empty(),
-        text,
-        json!({"result": if used.is_empty() { "ok" } else { "error" }, "deprecated_features": used}),
-    )
+    let text = format!("Cluster reported the following deprecated features in use:\n{names}");
+    let value = json!({"result": "error", "deprecated_features": used});
+    check_failed(text, value)
 }
 
 fn check_mirroring_policy(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -299,7 +299,7 @@ fn check_mirroring_policy(call: &Invocation) -> Result<CommandOutput, CommandFai
     }
     let text = "Cluster reported some policies that enable classic queue mirroring".to_owned();
     let value = json!({"result": "error", "policies": mirroring});
-    check_result(false, text, value)
+    check_failed(text, value)
 }
 
 /// Whether this node is the only one in its cluster.
@@ -330,7 +330,7 @@ fn check_quorum_critical(call: &Invocation) -> Result<CommandOutput, CommandFail
     warn_of_loss(&reply.value);
     if is_single_node(call)? {
         let value = json!({"result": "ok", "message": "single node cluster"});
-        return check_result(true, single_node_text(node), value);
+        return Ok(CommandOutput::TextAndJson(single_node_text(node), value));
     }
     let success = format!("Node {node} reported no quorum queues with minimum quorum");
     run_api_check(
@@ -371,11 +371,7 @@ fn node_health_check(call: &Invocation) -> Result<CommandOutput, CommandFailure>
     call.banner_with_timeout(format!("Checking health of node {} ...", call.node()));
     let running = phase(call)? == Phase::Running;
     if !running {
-        return check_result(
-            false,
-            running_text(call.node(), false),
-            json!({"result": "error"}),
-        );
+        return check_failed(running_text(call.node(), false), json!({"result": "error"}));
     }
     run_alarm_check(call, true)?;
     check_passed("Health check passed")

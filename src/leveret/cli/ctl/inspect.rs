@@ -1,6 +1,6 @@
 //! Commands that inspect a node: listeners, alarms, memory, versions and environment.
 
-use leveret_api_types::overview::Overview;
+use leveret_api_types::overview::{ListenerRow, Overview};
 use leveret_api_types::rabbitmq::{ERLANG_FULL_VERSION, ERLANG_VERSION};
 use leveret_api_types::rows::{NodeReport, NodeRow};
 use serde_json::{Map, Value, json};
@@ -80,75 +80,63 @@ pub static COMMANDS: &[CommandSpec] = &[
     .options("address-family= offline"),
 ];
 
-/// One of the node's listeners.
-pub struct ListenerInfo {
-    /// The address.
-    pub ip: String,
-    /// The port.
-    pub port: u16,
-    /// RabbitMQ's name for the protocol.
-    pub protocol: String,
+fn interface(listener: &ListenerRow) -> String {
+    match listener.ip_address.contains(':') {
+        true => format!("[{}]", listener.ip_address),
+        false => listener.ip_address.clone(),
+    }
 }
 
-impl ListenerInfo {
-    fn interface(&self) -> String {
-        match self.ip.contains(':') {
-            true => format!("[{}]", self.ip),
-            false => self.ip.clone(),
-        }
+fn purpose(listener: &ListenerRow) -> &'static str {
+    match listener.protocol.as_str() {
+        "amqp" => "AMQP 0-9-1 and AMQP 1.0",
+        "amqp/ssl" => "AMQP 0-9-1 and AMQP 1.0 over TLS",
+        "stream" => "stream",
+        "stream/ssl" => "stream over TLS",
+        "http/web-amqp" => "AMQP 1.0 over WebSockets",
+        "https/web-amqp" => "AMQP 1.0 over WebSockets and TLS (HTTPS)",
+        "http" => "HTTP API",
+        "https" => "HTTP API over TLS (HTTPS)",
+        "http/prometheus" => "Prometheus exporter API over HTTP",
+        "https/prometheus" => "Prometheus exporter API over TLS (HTTPS)",
+        "http/queues" => "queues over HTTP",
+        "https/queues" => "queues over HTTP over TLS (HTTPS)",
+        "mqtt" => "MQTT",
+        "mqtt/ssl" => "MQTT over TLS",
+        "stomp" => "STOMP",
+        "stomp/ssl" => "STOMP over TLS",
+        "http/web-mqtt" => "MQTT over WebSockets",
+        "https/web-mqtt" => "MQTT over WebSockets and TLS (HTTPS)",
+        "http/web-stomp" => "STOMP over WebSockets",
+        "https/web-stomp" => "STOMP over WebSockets and TLS (HTTPS)",
+        "clustering" => "inter-node communication",
+        _ => "",
     }
+}
 
-    fn purpose(&self) -> &'static str {
-        match self.protocol.as_str() {
-            "amqp" => "AMQP 0-9-1 and AMQP 1.0",
-            "amqp/ssl" => "AMQP 0-9-1 and AMQP 1.0 over TLS",
-            "stream" => "stream",
-            "stream/ssl" => "stream over TLS",
-            "http/web-amqp" => "AMQP 1.0 over WebSockets",
-            "https/web-amqp" => "AMQP 1.0 over WebSockets and TLS (HTTPS)",
-            "http" => "HTTP API",
-            "https" => "HTTP API over TLS (HTTPS)",
-            "http/prometheus" => "Prometheus exporter API over HTTP",
-            "https/prometheus" => "Prometheus exporter API over TLS (HTTPS)",
-            "http/queues" => "queues over HTTP",
-            "https/queues" => "queues over HTTP over TLS (HTTPS)",
-            "mqtt" => "MQTT",
-            "mqtt/ssl" => "MQTT over TLS",
-            "stomp" => "STOMP",
-            "stomp/ssl" => "STOMP over TLS",
-            "http/web-mqtt" => "MQTT over WebSockets",
-            "https/web-mqtt" => "MQTT over WebSockets and TLS (HTTPS)",
-            "http/web-stomp" => "STOMP over WebSockets",
-            "https/web-stomp" => "STOMP over WebSockets and TLS (HTTPS)",
-            "clustering" => "inter-node communication",
-            _ => "",
-        }
-    }
-
-    /// Formats the listener as one line of text.
-    pub fn line(&self) -> String {
-        format!(
-            "Interface: {}, port: {}, protocol: {}, purpose: {}",
-            self.interface(),
-            self.port,
-            self.protocol,
-            self.purpose()
-        )
-    }
+/// Formats a listener as one line of text.
+pub fn listener_line(listener: &ListenerRow) -> String {
+    format!(
+        "Interface: {}, port: {}, protocol: {}, purpose: {}",
+        interface(listener),
+        listener.port,
+        listener.protocol,
+        purpose(listener)
+    )
 }
 
 /// Formats listeners of `node` as JSON.
 pub fn listeners_json<'a>(
-    listeners: impl IntoIterator<Item = &'a ListenerInfo>,
+    listeners: impl IntoIterator<Item = &'a ListenerRow>,
     node: &str,
 ) -> Value {
-    let row = |listener: &ListenerInfo| {
+    let row = |listener: &ListenerRow| {
         json!({
-            "interface": listener.interface(),
+            "interface": interface(listener),
             "node": node,
             "port": listener.port,
             "protocol": listener.protocol,
-            "purpose": listener.purpose(),
+            "purpose": purpose(listener),
         })
     };
     listeners.into_iter().map(row).collect()
@@ -166,16 +154,11 @@ pub fn local_node_name(call: &Invocation) -> Result<String, CommandFailure> {
 ///
 /// # Errors
 /// The node is unreachable.
-pub fn listeners(call: &Invocation) -> Result<Vec<ListenerInfo>, CommandFailure> {
+pub fn listeners(call: &Invocation) -> Result<Vec<ListenerRow>, CommandFailure> {
     let overview: Overview = call.get_as("/api/overview?disable_stats=true")?;
     let own = local_node_name(call)?;
     let rows = overview.listeners.into_iter().filter(|row| row.node == own);
-    let listeners = rows.map(|row| ListenerInfo {
-        ip: row.ip_address,
-        port: row.port,
-        protocol: row.protocol,
-    });
-    Ok(listeners.collect())
+    Ok(rows.collect())
 }
 
 /// Returns the active alarms of one node or of all nodes, as pairs of node and resource.
@@ -278,7 +261,7 @@ fn list_listeners(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     ));
     call.check_node()?;
     let listeners = listeners(call)?;
-    let lines: Vec<String> = listeners.iter().map(ListenerInfo::line).collect();
+    let lines: Vec<String> = listeners.iter().map(listener_line).collect();
     let all = listeners_json(&listeners, node);
     let value = json!({"result": "ok", "node": node, "listeners": all});
     Ok(CommandOutput::TextAndJson(lines.join("\n"), value))

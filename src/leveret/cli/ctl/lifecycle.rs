@@ -6,7 +6,7 @@ use leveret::config::value;
 use leveret_api_types::control::ForgetRequest;
 use serde_json::json;
 
-use super::call::{Invocation, failure_reason};
+use super::call::{Invocation, POLL_PAUSE, failure_reason};
 use super::checks::{is_single_node, warn_of_loss};
 use super::listing::running_nodes;
 use super::no_effect::no_op;
@@ -224,7 +224,7 @@ fn stop(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         call.banner(format!("Waiting for PID {pid} to terminate"));
     }
     let limit = Duration::from_secs(call.wait_seconds(EXIT_TIMEOUT_S));
-    match call.wait_until(limit, || Ok(!is_alive(pid)))? {
+    match call.poll(limit, POLL_PAUSE, || Ok(!is_alive(pid)))? {
         true if shutdown => Ok(CommandOutput::Text(format!(
             "RabbitMQ node {node} running at PID {pid} successfully shut down"
         ))),
@@ -326,7 +326,7 @@ fn await_online_nodes(call: &Invocation) -> Result<CommandOutput, CommandFailure
     ));
     call.about()?;
     let online = || Ok(running_nodes(call).is_ok_and(|nodes| nodes.len() >= count));
-    match call.wait_until(Duration::from_secs(seconds), online)? {
+    match call.poll(Duration::from_secs(seconds), POLL_PAUSE, online)? {
         true => Ok(CommandOutput::Nothing),
         false => Err(CommandFailure::error(
             exit::TEMPORARY,

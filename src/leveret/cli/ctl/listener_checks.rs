@@ -6,8 +6,8 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::call::Invocation;
-use super::inspect::{listeners, listeners_json};
-use super::output::{CommandFailure, CommandOutput, check_result, exit};
+use super::inspect::{listener_line, listeners, listeners_json};
+use super::output::{CommandFailure, CommandOutput, check_failed, exit};
 
 /// Timeout for connecting to one port.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ pub fn check_port_connectivity(call: &Invocation) -> Result<CommandOutput, Comma
     let listeners = listeners(call)?;
     let mut failed = Vec::new();
     for listener in &listeners {
-        let address = call.optional_arg("address").unwrap_or(&listener.ip);
+        let address = call.optional_arg("address").unwrap_or(&listener.ip_address);
         let connected = connect_address(address, listener.port)
             .is_some_and(|at| TcpStream::connect_timeout(&at, CONNECT_TIMEOUT).is_ok());
         if !connected {
@@ -46,15 +46,15 @@ pub fn check_port_connectivity(call: &Invocation) -> Result<CommandOutput, Comma
         );
         let value =
             json!({"result": "ok", "node": node, "listeners": listeners_json(&listeners, node)});
-        return check_result(true, text, value);
+        return Ok(CommandOutput::TextAndJson(text, value));
     }
-    let lines: Vec<String> = failed.iter().map(|listener| listener.line()).collect();
+    let lines: Vec<String> = failed.iter().copied().map(listener_line).collect();
     let text = format!(
         "Connection to ports of the following listeners on node {node} failed: \n{}",
         lines.join("\n")
     );
     let value = json!({"result": "error", "node": node, "failures": listeners_json(failed, node)});
-    check_result(false, text, value)
+    check_failed(text, value)
 }
 
 pub fn check_port_listener(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -69,11 +69,8 @@ pub fn check_port_listener(call: &Invocation) -> Result<CommandOutput, CommandFa
     let listeners = listeners(call)?;
     if listeners.iter().any(|listener| listener.port == number) {
         let text = format!("A listener for port {port} is running on node {node}.");
-        return check_result(
-            true,
-            text,
-            json!({"result": "ok", "node": node, "port": port}),
-        );
+        let value = json!({"result": "ok", "node": node, "port": port});
+        return Ok(CommandOutput::TextAndJson(text, value));
     }
     let mut ports: Vec<u16> = listeners.iter().map(|listener| listener.port).collect();
     ports.sort_unstable();
@@ -100,11 +97,8 @@ pub fn check_protocol_listener(call: &Invocation) -> Result<CommandOutput, Comma
     let path = super::client::api_path(&["health", "checks", "protocol-listener", protocol]);
     if call.request("GET", &path, None)?.is_success() {
         let text = format!("A listener for protocol {protocol} is running on node {node}.");
-        return check_result(
-            true,
-            text,
-            json!({"result": "ok", "node": node, "protocol": protocol}),
-        );
+        let value = json!({"result": "ok", "node": node, "protocol": protocol});
+        return Ok(CommandOutput::TextAndJson(text, value));
     }
     let listeners = listeners(call)?;
     let mut protocols: Vec<&str> = listeners.iter().map(|one| one.protocol.as_str()).collect();
@@ -117,7 +111,7 @@ pub fn check_protocol_listener(call: &Invocation) -> Result<CommandOutput, Comma
     );
     let value =
         json!({"result": "error", "missing": protocol, "protocols": protocols, "listeners": all});
-    check_result(false, text, value)
+    check_failed(text, value)
 }
 
 #[cfg(test)]

@@ -309,7 +309,6 @@ fn global(matches: &ArgMatches) -> Result<GlobalOptions, CommandFailure> {
         vhost: text("vhost").unwrap_or_else(|| "/".to_owned()),
         timeout,
         no_timeout: text("timeout").as_deref() == Some("infinity"),
-        quiet: matches.get_flag("quiet"),
         output_options: OutputOptions {
             format: OutputFormat::from_name(&text("formatter").unwrap_or_default()),
             headers: !silent && !matches.get_flag("no-table-headers"),

@@ -120,15 +120,8 @@ pub enum CommandOutput {
     Json(Value),
 }
 
-/// Builds a check's result: the output on success, and exit code 69 otherwise.
-pub fn check_result(
-    success: bool,
-    text: String,
-    value: Value,
-) -> Result<CommandOutput, CommandFailure> {
-    if success {
-        return Ok(CommandOutput::TextAndJson(text, value));
-    }
+/// Builds the result of a check that has failed, with exit code 69.
+pub fn check_failed(text: String, value: Value) -> Result<CommandOutput, CommandFailure> {
     let mut failure = CommandFailure::unavailable(text);
     failure.json = Some(value);
     Err(failure)
@@ -136,7 +129,8 @@ pub fn check_result(
 
 /// Builds the result of a check that has passed and has no details.
 pub fn check_passed(text: impl Into<String>) -> Result<CommandOutput, CommandFailure> {
-    check_result(true, text.into(), serde_json::json!({"result": "ok"}))
+    let value = serde_json::json!({"result": "ok"});
+    Ok(CommandOutput::TextAndJson(text.into(), value))
 }
 
 /// The format selected with `--formatter`.
@@ -183,7 +177,7 @@ pub struct OutputOptions {
     pub format: OutputFormat,
     /// Print column names above tables.
     pub headers: bool,
-    /// Suppress success messages.
+    /// `-q` or `-s`: suppress banners, warnings and success messages.
     pub silent: bool,
 }
 

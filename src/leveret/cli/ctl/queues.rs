@@ -8,7 +8,7 @@ use super::accounts::check_vhost;
 use super::call::{Invocation, api_failure, decode_body, no_vhost};
 use super::client::api_path;
 use super::listing::{connections, running_nodes};
-use super::output::{CommandFailure, CommandOutput, Rows, check_passed, check_result, exit};
+use super::output::{CommandFailure, CommandOutput, Rows, check_failed, check_passed, exit};
 use super::spec::{CTL, CommandSpec, DIAG, QUEUES, STREAMS, spec};
 use crate::cli::message::no_queue;
 
@@ -315,11 +315,8 @@ fn check_leaders(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let message = format!(
         "Node {node} reported quorum queues with a missing (not elected) or unresponsive leader replica"
     );
-    check_result(
-        false,
-        text,
-        json!({"result": "error", "queues": queues, "message": message}),
-    )
+    let value = json!({"result": "error", "queues": queues, "message": message});
+    check_failed(text, value)
 }
 
 fn rebalance(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use leveret_api_types::control::{NodeStatus, Phase};
 
-use super::call::Invocation;
+use super::call::{Invocation, POLL_PAUSE};
 use super::checks::run_api_check;
 use super::client::{ControlError, decode};
 use super::lifecycle::is_alive;
@@ -71,7 +71,7 @@ fn wait_for_startup(
 ) -> Result<CommandOutput, CommandFailure> {
     let limit = Duration::from_secs(call.wait_seconds(default_seconds));
     let has_started = || Ok(is_serving(call)? || check_process().map(|()| false)?);
-    if call.wait_until(limit, has_started)? {
+    if call.poll(limit, POLL_PAUSE, has_started)? {
         return Ok(CommandOutput::Nothing);
     }
     // A deployment may start the other nodes only when this command has succeeded.

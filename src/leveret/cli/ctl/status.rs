@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
 
-use leveret_api_types::overview::Overview;
+use leveret_api_types::overview::{ListenerRow, Overview};
 use leveret_api_types::rows::NodeRow;
 use serde_json::{Map, Value, json};
 
 use super::call::Invocation;
 use super::client::api_path;
 use super::inspect::{
-    ListenerInfo, active_alarms, alarms_json, describe_alarm, format_bytes, listeners,
+    active_alarms, alarms_json, describe_alarm, format_bytes, listener_line, listeners,
     listeners_json, local_node_name, memory, memory_categories, size_unit,
 };
 use super::output::{CommandFailure, CommandOutput};
@@ -89,7 +89,7 @@ fn tags(tags: &BTreeMap<String, String>) -> Value {
 }
 
 /// Collects the data of `status`, under RabbitMQ's field names.
-fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerInfo>), CommandFailure> {
+fn facts(call: &Invocation) -> Result<(Value, Vec<ListenerRow>), CommandFailure> {
     let own = local_node_name(call)?;
     let overview: Overview = call.get_as("/api/overview?disable_stats=true")?;
     let node = call.get_as::<NodeRow>(&api_path(&["nodes", &own]))?.report;
@@ -165,7 +165,7 @@ fn status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     out.field("Connection count", &totals["connection_count"]);
     out.field("Queue count", &totals["queue_count"]);
     out.field("Virtual host count", &totals["virtual_host_count"]);
-    out.list("Listeners", listeners.iter().map(ListenerInfo::line));
+    out.list("Listeners", listeners.iter().map(listener_line));
     Ok(CommandOutput::TextAndJson(out.0, facts))
 }
 
@@ -272,7 +272,7 @@ fn name(row: &NodeRow) -> String {
 fn cluster_facts(
     call: &Invocation,
     nodes: &[NodeRow],
-    local_listeners: &[ListenerInfo],
+    local_listeners: &[ListenerRow],
 ) -> Result<Value, CommandFailure> {
     let overview: Overview = call.get_as("/api/overview?disable_stats=true")?;
     let own = local_node_name(call)?;
@@ -353,9 +353,8 @@ fn cluster_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     out.list("Maintenance status", nodes.iter().map(maintenance));
     out.list("Alarms", alarms.iter().map(describe_alarm));
     out.list("Network Partitions", Vec::<String>::new());
-    let lines = local_listeners.iter();
-    let lines =
-        lines.map(|listener| format!("Node: {own}, {}", listener.line().replacen('I', "i", 1)));
+    let lines = local_listeners.iter().map(listener_line);
+    let lines = lines.map(|line| format!("Node: {own}, {}", line.replacen('I', "i", 1)));
     out.list("Listeners", lines);
     let flags = facts["feature_flags"].as_array().into_iter().flatten();
     let flags = flags.map(|row| {

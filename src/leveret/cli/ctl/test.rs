@@ -69,7 +69,7 @@ fn options_may_precede_or_follow_the_command() {
             "{line}"
         );
         assert!(
-            global.quiet && global.output_options.headers,
+            global.output_options.silent && global.output_options.headers,
             "{line}: headers stay with -q"
         );
         let columns: Vec<&String> = own.get_many("column").unwrap().collect();
