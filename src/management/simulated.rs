@@ -31,7 +31,7 @@ pub fn simulated_services(node: &Arc<Broker>) -> Box<dyn ClusterServices> {
         Vec::new(),
         ApiOptions::default(),
         (
-            Shovels::new(Arc::clone(node), false),
+            Shovels::new(Arc::clone(node), false, Default::default()),
             leveret_mqtt::MqttServer::new(Arc::clone(node), Default::default()),
         ),
         ProcessHandle::new(ProcessInfo::default(), Arc::default()).0,

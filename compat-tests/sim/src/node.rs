@@ -161,7 +161,7 @@ pub async fn run_node(world: World, at: usize, log_settings: LogSettings) -> tur
     supervisor.spawn("lost queues", broker::watch_lost_queues(Arc::clone(&node)));
     let forwarder = broker::run_set_effects(Arc::clone(&node));
     supervisor.spawn_cancellable("forwarder", forwarder);
-    let shovels = leveret::shovel::run(Shovels::new(Arc::clone(&node), false));
+    let shovels = leveret::shovel::run(Shovels::new(Arc::clone(&node), false, Default::default()));
     supervisor.spawn("shovels", shovels);
     let federation = leveret_federation::run(Federation::new(Arc::clone(&node)));
     supervisor.spawn("federation", federation);

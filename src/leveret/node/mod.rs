@@ -267,7 +267,7 @@ impl Running {
         let forwarder = broker::run_set_effects(Arc::clone(&node));
         core.spawn_cancellable("forwarder", forwarder);
         start_event_exchange(&node, &config, &core);
-        let shovels = Shovels::with_static(
+        let shovels = Shovels::new(
             Arc::clone(&node),
             config.shovels_predeclared,
             config.static_shovels.clone(),

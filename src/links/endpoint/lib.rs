@@ -426,11 +426,6 @@ impl Endpoint {
         self.inbox().deliveries()
     }
 
-    /// Returns the next delivery if it has already arrived.
-    fn try_next_delivery(&mut self) -> Option<Delivery> {
-        self.inbox().take_delivery()
-    }
-
     /// Records a settlement. It is sent when the endpoint next runs.
     fn settle(&mut self, settle: Settle) {
         self.has_acknowledged |= settle.is_ack();

@@ -45,22 +45,9 @@ impl LocalChannel {
         } else {
             SettleOutcome::Requeue
         };
-        while let Some((&tag, &Lease { consumer, no })) = self.unsettled.range(settle.tags()).next()
-        {
+        while let Some((&tag, &lease)) = self.unsettled.range(settle.tags()).next() {
             self.unsettled.remove(&tag);
-            match self.settlements.last_mut() {
-                Some(run)
-                    if (run.consumer, run.last + 1, run.outcome) == (consumer, no, outcome) =>
-                {
-                    run.last = no;
-                }
-                _ => self.settlements.push(Settlement {
-                    consumer,
-                    first: no,
-                    last: no,
-                    outcome,
-                }),
-            }
+            Settlement::append(&mut self.settlements, lease, outcome);
         }
     }
 

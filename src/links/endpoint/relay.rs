@@ -228,7 +228,7 @@ impl Relay {
                     self.retry_refused(batch_max);
                     continue;
                 }
-                let batch: Vec<_> = std::iter::from_fn(|| self.from.try_next_delivery())
+                let batch: Vec<_> = std::iter::from_fn(|| self.from.inbox().take_delivery())
                     .take(limit.min(batch_max))
                     .collect();
                 if !batch.is_empty() {
@@ -408,7 +408,7 @@ impl Relay {
         }
         self.from.inbox().answers.clear();
         self.refused.clear();
-        while self.from.try_next_delivery().is_some() {}
+        while self.from.inbox().take_delivery().is_some() {}
         if !self.only_reads {
             self.from.settle(Settle::RequeueAll);
         }

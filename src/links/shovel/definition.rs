@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::parse;
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldTable, Properties};
 use leveret_amqp10_codec::message::MessageOverrides;
@@ -123,14 +122,6 @@ pub struct ShovelDefinition {
     pub timestamp_header: bool,
 }
 impl ShovelDefinition {
-    /// Parses the parameter value of the shovel called `name`.
-    ///
-    /// # Errors
-    /// Lists every problem, using RabbitMQ's wording where that is plain English.
-    pub fn parse(name: &str, value: &AMQPValue) -> Result<Self, InvalidDefinition> {
-        parse::read(name, value).map_err(InvalidDefinition)
-    }
-
     /// Returns the protocols of the source and the destination.
     #[must_use]
     pub fn protocols(&self) -> [&'static str; 2] {

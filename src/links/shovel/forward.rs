@@ -124,15 +124,8 @@ impl<'a> Forwarding<'a> {
 
 /// Returns the queue that last dead-lettered the message.
 fn origin_queue(properties: &RawProperties) -> Option<Bytes> {
-    let AMQPValue::FieldArray(deaths) = properties.header(b"x-death")? else {
-        return None;
-    };
-    let AMQPValue::FieldTable(last) = deaths.as_slice().first()? else {
-        return None;
-    };
-    let AMQPValue::LongString(queue) = last.inner().get("queue")? else {
-        return None;
-    };
-    let queue = queue.as_bytes();
+    let deaths = properties.header(b"x-death")?;
+    let last = deaths.as_array()?.as_slice().first()?.as_field_table()?;
+    let queue = last.inner().get("queue")?.as_long_string()?.as_bytes();
     (queue.len() <= usize::from(u8::MAX)).then(|| Bytes::copy_from_slice(queue))
 }

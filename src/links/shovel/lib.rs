@@ -87,15 +87,10 @@ pub struct Shovels {
 }
 
 impl Shovels {
-    /// Creates an empty registry. `predeclared` requires queues to exist already (`shovel.topology.predeclared`).
+    /// Creates a registry with the node's static shovels by name. `predeclared` requires queues to exist already
+    /// (`shovel.topology.predeclared`).
     #[must_use]
-    pub fn new(node: Arc<Broker>, predeclared: bool) -> Arc<Self> {
-        Self::with_static(node, predeclared, BTreeMap::new())
-    }
-
-    /// Like [`Self::new`], with the node's static shovels by name.
-    #[must_use]
-    pub fn with_static(
+    pub fn new(
         node: Arc<Broker>,
         predeclared: bool,
         statics: BTreeMap<String, ErlangTerm>,

@@ -5,7 +5,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::definition::{AckMode, DeleteAfter, ShovelDefinition, ShovelDestination, ShovelSource};
+use super::definition::{
+    AckMode, DeleteAfter, InvalidDefinition, ShovelDefinition, ShovelDestination, ShovelSource,
+};
 use leveret_amqp::value::as_int;
 use leveret_amqp::{AMQPValue, FieldTable};
 use leveret_amqp10_codec::message::MessageOverrides;
@@ -101,23 +103,25 @@ struct DefinitionParser<'a> {
     errors: Vec<String>,
 }
 
-/// Parses the parameter value of the shovel called `name`.
-///
-/// # Errors
-/// One line per problem.
-pub(super) fn read(name: &str, value: &AMQPValue) -> Result<ShovelDefinition, Vec<String>> {
-    let empty = FieldTable::default();
-    let mut parser = DefinitionParser {
-        table: value.as_field_table().unwrap_or(&empty),
-        errors: Vec::new(),
-    };
-    if value.as_field_table().is_none() {
-        parser.type_error(name, "an object", value);
-    }
-    let read = parser.definition(name);
-    match parser.errors.is_empty() {
-        true => Ok(read),
-        false => Err(parser.errors),
+impl ShovelDefinition {
+    /// Parses the parameter value of the shovel called `name`.
+    ///
+    /// # Errors
+    /// Lists every problem, using RabbitMQ's wording where that is plain English.
+    pub fn parse(name: &str, value: &AMQPValue) -> Result<Self, InvalidDefinition> {
+        let empty = FieldTable::default();
+        let mut parser = DefinitionParser {
+            table: value.as_field_table().unwrap_or(&empty),
+            errors: Vec::new(),
+        };
+        if value.as_field_table().is_none() {
+            parser.type_error(name, "an object", value);
+        }
+        let read = parser.definition(name);
+        match parser.errors.is_empty() {
+            true => Ok(read),
+            false => Err(InvalidDefinition(parser.errors)),
+        }
     }
 }
 

@@ -1,16 +1,11 @@
 //! The state and progress of a running shovel.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use parking_lot::Mutex;
 
 use leveret_base::{Clock, Timestamp, WallClock};
 
 use super::definition::{ShovelDefinition, ShovelSource};
 use leveret_endpoint::BlockedProbe;
-
-/// The stored value of `remaining` for a shovel without a message limit.
-const UNLIMITED: u64 = u64::MAX;
 
 /// The queues that a shovel had to declare. RabbitMQ's shovel does the same, so a mistyped name is not an error.
 #[derive(Clone, Copy, Debug, Default)]
@@ -137,10 +132,7 @@ struct CurrentState {
 #[derive(Default)]
 pub(super) struct ShovelStatus {
     current: Mutex<CurrentState>,
-    remaining: AtomicU64,
-    pending: AtomicU64,
-    forwarded: AtomicU64,
-    examined: AtomicU64,
+    progress: Mutex<ShovelProgress>,
 }
 
 impl ShovelStatus {
@@ -154,22 +146,12 @@ impl ShovelStatus {
     }
 
     pub(super) fn progress(&self, progress: ShovelProgress) {
-        let remaining = progress.remaining.unwrap_or(UNLIMITED);
-        self.remaining.store(remaining, Ordering::Relaxed);
-        self.pending.store(progress.pending, Ordering::Relaxed);
-        self.forwarded.store(progress.forwarded, Ordering::Relaxed);
-        self.examined.store(progress.examined, Ordering::Relaxed);
+        *self.progress.lock() = progress;
     }
 
     /// Returns the current progress.
     pub(super) fn current_progress(&self) -> ShovelProgress {
-        let remaining = self.remaining.load(Ordering::Relaxed);
-        ShovelProgress {
-            remaining: (remaining != UNLIMITED).then_some(remaining),
-            pending: self.pending.load(Ordering::Relaxed),
-            forwarded: self.forwarded.load(Ordering::Relaxed),
-            examined: self.examined.load(Ordering::Relaxed),
-        }
+        *self.progress.lock()
     }
 
     pub(super) fn view(&self, vhost: &str, name: &str) -> ShovelView {

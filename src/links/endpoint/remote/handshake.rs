@@ -45,17 +45,8 @@ pub(super) async fn connect(
     name: &str,
 ) -> Result<(Socket, Negotiated), EndpointError> {
     let mut socket = Socket::new(BrokerStream::connect(node, uri, &node.options.link_tls).await?);
-    let negotiated = open(&mut socket, uri, name).await?;
-    Ok((socket, negotiated))
-}
-
-async fn open(
-    socket: &mut Socket,
-    uri: &BrokerUri,
-    name: &str,
-) -> Result<Negotiated, EndpointError> {
     socket.output().extend_from_slice(b"AMQP\x00\x00\x09\x01");
-    let start = next_method(socket).await.map_err(|error| match error {
+    let start = next_method(&mut socket).await.map_err(|error| match error {
         EndpointError::Connection(text) => EndpointError::Connection(format!(
             "the server did not start an AMQP 0-9-1 handshake: {text}"
         )),
@@ -87,8 +78,8 @@ async fn open(
         response: response.into(),
         locale: "en_US".into(),
     };
-    send_method(socket, AMQPMethod::StartOk(start_ok));
-    let AMQPMethod::Tune(tune) = next_method(socket).await? else {
+    send_method(&mut socket, AMQPMethod::StartOk(start_ok));
+    let AMQPMethod::Tune(tune) = next_method(&mut socket).await? else {
         return Err(UNEXPECTED_ANSWER);
     };
     let tune_ok = TuneOk {
@@ -102,11 +93,11 @@ async fn open(
         frame_max: tune_ok.frame_max,
         channel_max: lowest_limit([tune_ok.channel_max, u16::MAX]),
     };
-    send_method(socket, AMQPMethod::TuneOk(tune_ok));
+    send_method(&mut socket, AMQPMethod::TuneOk(tune_ok));
     let virtual_host = short(&uri.vhost)?;
-    send_method(socket, AMQPMethod::Open(Open { virtual_host }));
-    match next_method(socket).await? {
-        AMQPMethod::OpenOk(_) => Ok(negotiated),
+    send_method(&mut socket, AMQPMethod::Open(Open { virtual_host }));
+    match next_method(&mut socket).await? {
+        AMQPMethod::OpenOk(_) => Ok((socket, negotiated)),
         _ => Err(UNEXPECTED_ANSWER),
     }
 }
