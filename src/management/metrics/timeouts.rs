@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use leveret_base::{HashMap, QueueId, SetId};
 use leveret_core::Broker;
-use leveret_pubsub::topics::is_subscription_queue;
+use leveret_topology::QueueRecord;
 
 #[derive(Debug, Default)]
 struct SetTimeouts {
@@ -45,7 +45,8 @@ impl ConsumerTimeouts {
                             // This node's topology may be behind, so read the queues again at the next scrape.
                             known.set_total = None;
                         }
-                        record.is_some_and(|record| !is_subscription_queue(&record.name))
+                        record
+                            .is_some_and(|record| !QueueRecord::is_subscription_name(&record.name))
                     });
                 });
                 for (id, count) in &queues {

@@ -45,10 +45,8 @@ pub fn number_setting(queue: &QueueRecord, setting: &str) -> Option<u64> {
 
 /// Returns a text setting.
 pub fn text_setting(queue: &QueueRecord, setting: &str) -> Option<String> {
-    match queue.setting(setting)? {
-        AMQPValue::LongString(text) => Some(String::from_utf8_lossy(text.as_bytes()).into_owned()),
-        _ => None,
-    }
+    let text = queue.setting(setting)?.as_long_string()?;
+    Some(String::from_utf8_lossy(text.as_bytes()).into_owned())
 }
 
 impl QueueApi {

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use super::QueueApi;
 use leveret_base::BrokerError;
-use leveret_pubsub::topics::is_subscription_queue;
 use leveret_topology::{Principal, QueueRecord, Resource, Topology};
 
 /// Whether the APIs expose a queue. Exclusive queues and the broker's internal queues are hidden.
 fn is_exposed(queue: &QueueRecord) -> bool {
-    queue.exclusive.is_none() && !queue.belongs_to_exchange() && !is_subscription_queue(&queue.name)
+    queue.exclusive.is_none()
+        && !queue.belongs_to_exchange()
+        && !QueueRecord::is_subscription_name(&queue.name)
 }
 
 /// Whether a queue appears in `user`'s queue lists.

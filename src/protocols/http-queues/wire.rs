@@ -13,6 +13,7 @@ use std::net::SocketAddr;
 
 use axum::http::{HeaderMap, HeaderName, Method, header, request};
 use bytes::Bytes;
+use serde_json::{Map, Value};
 
 use super::signer_cache::KeyHolder;
 use super::sns;
@@ -70,6 +71,14 @@ pub struct QueueRequest {
     pub peer: SocketAddr,
     /// The sender of a request that the node itself makes, which has no signature.
     pub authenticated: Option<Box<KeyHolder>>,
+}
+
+/// Returns a successful result of an SNS or CMQ action with these fields.
+pub fn respond_with<E>(fields: Value) -> Result<Map<String, Value>, E> {
+    match fields {
+        Value::Object(fields) => Ok(fields),
+        _ => Ok(Map::new()),
+    }
 }
 
 impl QueueRequest {

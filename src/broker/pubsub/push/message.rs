@@ -99,11 +99,8 @@ impl PushMessage {
     /// CMQ's tags.
     #[must_use]
     pub fn tags(&self) -> Vec<String> {
-        let text = |value: &AMQPValue| match value {
-            AMQPValue::LongString(text) => {
-                Some(String::from_utf8_lossy(text.as_bytes()).into_owned())
-            }
-            _ => None,
+        let text = |value: &AMQPValue| {
+            Some(String::from_utf8_lossy(value.as_long_string()?.as_bytes()).into_owned())
         };
         match self.headers.inner().get(header::TAGS) {
             Some(AMQPValue::FieldArray(tags)) => tags.as_slice().iter().filter_map(text).collect(),

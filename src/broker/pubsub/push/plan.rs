@@ -145,14 +145,9 @@ impl DeliveryPlan {
         Ok(Self {
             schedule,
             limits: match to_queue {
-                // One delivery at a time, so that no group is split across concurrent deliveries.
-                true if subscription.is_fifo() => DrainLimits {
-                    in_flight_max: 100,
-                    batch_size: 100,
-                    rate: None,
-                },
                 true => DrainLimits {
-                    in_flight_max: 400,
+                    // A FIFO subscription has one delivery at a time, so that no group is split across concurrent deliveries.
+                    in_flight_max: if subscription.is_fifo() { 100 } else { 400 },
                     batch_size: 100,
                     rate: None,
                 },

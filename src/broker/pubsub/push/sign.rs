@@ -76,10 +76,7 @@ pub struct Signer {
 }
 
 fn string_field(value: &AMQPValue, name: &str) -> Option<String> {
-    match value {
-        AMQPValue::FieldTable(table) => leveret_amqp::attributes::string_header(table, name),
-        _ => None,
-    }
+    leveret_amqp::attributes::string_header(value.as_field_table()?, name)
 }
 
 impl TopicSigningKey {

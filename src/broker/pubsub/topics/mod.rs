@@ -35,7 +35,7 @@ use leveret_core::{Broker, Principal};
 pub use leveret_topology::subscription_queue_name;
 pub use record::{
     DeliveryFormat, FIFO_SUFFIX, RecordError, RetryStrategy, SUBSCRIPTIONS, Subscription,
-    SubscriptionProtocol, TOPICS, Topic, TopicRouting, is_subscription_queue,
+    SubscriptionProtocol, TOPICS, Topic, TopicRouting,
 };
 pub use service::{TopicMessage, TopicService};
 pub use wiring::reconcile;

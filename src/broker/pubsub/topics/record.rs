@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::table::{TableReader, TableWriter};
 use leveret_amqp::AMQPValue;
 use leveret_base::Timestamp;
-use leveret_topology::{QueueRecord, Topology, subscription_queue_name};
+use leveret_topology::{Topology, subscription_queue_name};
 
 /// The parameter component for topics. Each parameter is named after its topic.
 pub const TOPICS: &str = "topic";
@@ -182,12 +182,6 @@ pub struct Subscription {
     pub modified: Timestamp,
     /// API-specific attributes, under that API's names and as its clients set them.
     pub attributes: BTreeMap<String, String>,
-}
-
-/// Returns whether a queue belongs to a subscription.
-#[must_use]
-pub fn is_subscription_queue(queue: &str) -> bool {
-    QueueRecord::is_subscription_name(queue)
 }
 
 impl Subscription {
@@ -391,6 +385,7 @@ fn non_empty(text: String) -> Option<String> {
 mod test {
     use super::*;
     use leveret_amqp::value::long_string;
+    use leveret_topology::QueueRecord;
 
     fn string_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         let owned = |(name, text): &(&str, &str)| ((*name).to_owned(), (*text).to_owned());
@@ -452,7 +447,7 @@ mod test {
             Subscription::read(&full.key(), &full.value()),
             Ok(full.clone())
         );
-        assert!(full.needs_queue() && is_subscription_queue(&full.queue_name()));
+        assert!(full.needs_queue() && QueueRecord::is_subscription_name(&full.queue_name()));
         let long_queue_name = |name: &str| {
             let (topic, name) = ("ä".repeat(200), name.to_owned());
             let one = Subscription {

@@ -43,12 +43,6 @@ impl TopicService {
         &self.topics.node
     }
 
-    /// The vhost.
-    #[must_use]
-    pub fn vhost(&self) -> &str {
-        &self.vhost
-    }
-
     pub(super) fn direct(&self) -> DirectClient {
         DirectClient::new(self.node(), &self.user, &self.vhost)
     }

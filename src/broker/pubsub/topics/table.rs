@@ -54,10 +54,8 @@ pub(super) struct TableReader<'a>(&'a FieldTable);
 
 impl<'a> TableReader<'a> {
     pub(super) fn new(value: &'a AMQPValue) -> Result<Self, RecordError> {
-        match value {
-            AMQPValue::FieldTable(table) => Ok(Self(table)),
-            _ => Err(RecordError::NotATable),
-        }
+        let table = value.as_field_table();
+        table.map(Self).ok_or(RecordError::NotATable)
     }
 
     fn read<T: Default>(
@@ -88,16 +86,12 @@ impl<'a> TableReader<'a> {
     }
 
     pub(super) fn flag(&self, name: &str) -> Result<bool, RecordError> {
-        self.read(name, |value| match value {
-            AMQPValue::Boolean(flag) => Some(*flag),
-            _ => None,
-        })
+        self.read(name, AMQPValue::as_bool)
     }
 
     pub(super) fn list(&self, name: &str) -> Result<Vec<String>, RecordError> {
-        self.read(name, |value| match value {
-            AMQPValue::FieldArray(items) => items.as_slice().iter().map(text).collect(),
-            _ => None,
+        self.read(name, |value| {
+            value.as_array()?.as_slice().iter().map(text).collect()
         })
     }
 
@@ -109,8 +103,5 @@ impl<'a> TableReader<'a> {
 }
 
 fn text(value: &AMQPValue) -> Option<String> {
-    match value {
-        AMQPValue::LongString(text) => String::from_utf8(text.as_bytes().to_vec()).ok(),
-        _ => None,
-    }
+    String::from_utf8(value.as_long_string()?.as_bytes().to_vec()).ok()
 }

@@ -5,9 +5,7 @@
 
 use std::sync::Arc;
 
-use super::record::{
-    SUBSCRIPTIONS, Subscription, TOPICS, Topic, TopicRouting, is_subscription_queue,
-};
+use super::record::{SUBSCRIPTIONS, Subscription, TOPICS, Topic, TopicRouting};
 use super::subscription_queue_name;
 use leveret_amqp::value::{as_text, long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
@@ -264,7 +262,7 @@ fn problems(topology: &Topology, session: SessionId) -> Vec<(String, Inconsisten
 /// Returns whether the broker created a queue for a subscription that no longer exists. A client may choose the same form of name, so the
 /// proof is the binding that the broker made.
 fn is_orphan(topology: &Topology, queue: &QueueRecord) -> bool {
-    if !is_subscription_queue(&queue.name) {
+    if !QueueRecord::is_subscription_name(&queue.name) {
         return false;
     }
     let bindings = topology

@@ -25,6 +25,7 @@ use serde_json::{Map, Value, json};
 use self::error::CmqError;
 use self::parameters::Parameters;
 use super::error::uuid;
+use super::wire::respond_with;
 use super::{QueueApi, QueueRequest};
 use leveret_core::{DirectClient, Principal};
 
@@ -173,14 +174,6 @@ impl CmqCall {
             "Unsubscribe" => self.unsubscribe().await,
             _ => self.receive().await,
         }
-    }
-}
-
-/// Returns a successful result with these fields.
-fn respond_with(fields: Value) -> ActionResult {
-    match fields {
-        Value::Object(fields) => Ok(fields),
-        _ => Ok(Map::new()),
     }
 }
 

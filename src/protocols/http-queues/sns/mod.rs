@@ -29,6 +29,7 @@ use self::email_links::EmailLink;
 use self::error::SnsError;
 use super::error::uuid;
 use super::sqs::response;
+use super::wire::respond_with;
 use super::{QueueApi, QueueRequest};
 use leveret_core::Principal;
 use leveret_pubsub::topics::TopicService;
@@ -152,14 +153,6 @@ async fn perform(call: SnsCall) -> ActionResult {
     result
         .await
         .unwrap_or_else(|timeout| Err(SnsError::unavailable(timeout.0)))
-}
-
-/// Returns a successful result with these fields.
-fn respond_with(members: Value) -> ActionResult {
-    match members {
-        Value::Object(members) => Ok(members),
-        _ => Ok(Map::new()),
-    }
 }
 
 impl SnsCall {

@@ -68,7 +68,7 @@ impl SnsCall {
         let supplied = members.get("MessageAttributes").and_then(Value::as_object);
         let mut all = Attributes::new();
         for (name, value) in supplied.into_iter().flatten() {
-            all.insert(name.clone(), sqs::attribute(name, value)?);
+            all.insert(name.clone(), sqs::attribute(name, &value.into())?);
         }
         Ok(all)
     }

@@ -174,7 +174,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Parses and validates one message attribute.
+/// Parses and validates one message attribute. SNS uses the same format.
 pub fn attribute(name: &str, value: &Value) -> Result<Attribute, SqsError> {
     let reserved = ["aws.", "amazon."];
     let lower = name.to_ascii_lowercase();

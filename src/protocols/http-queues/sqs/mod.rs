@@ -30,24 +30,16 @@ use serde_json::{Map, Value, json};
 
 pub use self::error::SqsError;
 use self::fields::Fields;
+pub use self::fields::attribute;
 use self::parsed_request::ParsedRequest;
 pub use self::policy::allow_statement;
 use self::response_writer::ResponseWriter;
 pub use self::send::{content_deduplication_id, format_sequence_number, sequence_number};
 use self::settle::{parse_delete, parse_visibility_change};
-use super::attributes::Attribute;
 use super::error::{fault_side, uuid};
 use super::wire::WireProtocol;
 use super::{QueueApi, QueueRequest};
 use leveret_core::{DirectClient, Principal};
-
-/// Parses a message attribute. SNS uses the same format.
-///
-/// # Errors
-/// Fails if the name, type or value is invalid.
-pub fn attribute(name: &str, value: &Value) -> Result<Attribute, SqsError> {
-    fields::attribute(name, &value.into())
-}
 
 /// An action's result, which is `None` if the response has no fields.
 type ActionResult<T = Map<String, Value>> = Result<Option<T>, SqsError>;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use super::error::{self, SqsError};
 use super::{ActionResult, SqsCall, respond_with};
@@ -66,10 +66,7 @@ impl SqsCall {
 
     pub fn list_tags(&self) -> ActionResult {
         let queue = self.queue()?;
-        let tags = queue.settings.tags.iter();
-        let tags: Map<String, Value> = tags
-            .map(|(key, value)| (key.clone(), json!(value)))
-            .collect();
+        let tags = &queue.settings.tags;
         match tags.is_empty() {
             true => respond_with(json!({})),
             false => respond_with(json!({"Tags": tags})),
