@@ -291,7 +291,7 @@ pub(super) async fn authorize_metrics(
     headers: &HeaderMap,
     peer: SocketAddr,
 ) -> Result<(), Box<Response<Body>>> {
-    let result = auth::authenticate(node, headers, peer, true)
+    let result = auth::authenticate(node, headers, peer)
         .await
         .and_then(|result| match result.is_monitor() {
             true => Ok(()),

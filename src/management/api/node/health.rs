@@ -338,23 +338,11 @@ pub async fn quorum_critical(context: &Context) -> HandlerResult {
     )
 }
 
-pub async fn leaderless(context: &Context) -> HandlerResult {
-    check_leaderless(context, None, "")
-}
-
-pub async fn leaderless_matching(context: &Context, pattern: &str) -> HandlerResult {
+pub async fn leaderless(context: &Context, pattern: &str) -> HandlerResult {
     check_leaderless(context, None, pattern)
 }
 
-pub async fn leaderless_in(context: &Context, vhost: &str) -> HandlerResult {
-    check_leaderless(context, Some(vhost), "")
-}
-
-pub async fn leaderless_in_matching(
-    context: &Context,
-    vhost: &str,
-    pattern: &str,
-) -> HandlerResult {
+pub async fn leaderless_in(context: &Context, vhost: &str, pattern: &str) -> HandlerResult {
     check_leaderless(context, Some(vhost), pattern)
 }
 

@@ -82,8 +82,15 @@ pub async fn deprecated_features(context: &Context) -> HandlerResult {
     context.list_response(deprecated())
 }
 
+/// Returns the deprecated features in use. Only transient non-exclusive queues are detected.
 pub async fn deprecated_in_use(context: &Context) -> HandlerResult {
-    context.list_response(used_deprecated_features(context))
+    let transient = context.read_topology(|topology| {
+        let mut queues = topology.queues();
+        queues.any(|queue| !queue.durable && queue.exclusive.is_none())
+    });
+    let mut rows = deprecated();
+    rows.retain(|row| transient && row["name"] == "transient_nonexcl_queues");
+    context.list_response(rows)
 }
 
 /// Handles an operation that has no effect in Leveret.
@@ -291,17 +298,6 @@ fn deprecated() -> Vec<Value> {
         })
     };
     DEPRECATED.iter().map(feature).collect()
-}
-
-/// Returns the deprecated features in use. Only transient non-exclusive queues are detected.
-fn used_deprecated_features(context: &Context) -> Vec<Value> {
-    let transient = context.read_topology(|topology| {
-        let mut queues = topology.queues();
-        queues.any(|queue| !queue.durable && queue.exclusive.is_none())
-    });
-    let mut rows = deprecated();
-    rows.retain(|row| transient && row["name"] == "transient_nonexcl_queues");
-    rows
 }
 
 /// Returns the exchange types, for the overview and the node list.

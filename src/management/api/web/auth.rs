@@ -151,20 +151,13 @@ pub async fn authenticate_for(
     peer: SocketAddr,
 ) -> Result<ApiUser, ApiError> {
     let allows_basic = !api.options.front.without_basic;
-    match authorization(headers, "bearer")
-        .and_then(|token| token.strip_prefix(session::PREFIX))
-        .filter(|_| allows_basic)
-    {
-        Some(token) => {
-            login(
-                &api.node,
-                session::credentials(api, token).ok_or_else(not_authorized)?,
-                peer,
-            )
-            .await
-        }
-        None => authenticate(&api.node, headers, peer, allows_basic).await,
-    }
+    let token =
+        authorization(headers, "bearer").and_then(|token| token.strip_prefix(session::PREFIX));
+    let credentials = match token.filter(|_| allows_basic) {
+        Some(token) => session::credentials(api, token).ok_or_else(not_authorized)?,
+        None => credentials(headers, allows_basic)?,
+    };
+    login(&api.node, credentials, peer).await
 }
 
 /// Authenticates a request. The user must have one of the management tags.
@@ -175,9 +168,8 @@ pub async fn authenticate(
     node: &Broker,
     headers: &HeaderMap,
     peer: SocketAddr,
-    allows_basic: bool,
 ) -> Result<ApiUser, ApiError> {
-    login(node, credentials(headers, allows_basic)?, peer).await
+    login(node, credentials(headers, true)?, peer).await
 }
 
 /// Authenticates a password or token. The user must have one of the management tags.

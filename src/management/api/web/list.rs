@@ -267,15 +267,8 @@ impl<T> Selection<T> {
         if reverse {
             rows.reverse();
         }
-        let rows = rows.into_iter().map(|(_, row)| row);
-        let rows = match &pending.page {
-            Some(page) => {
-                let from = page.start(pending.filtered)?;
-                rows.skip(from).take(page.size).collect()
-            }
-            None => rows.collect(),
-        };
-        Ok(Self { rows, pending })
+        let rows = rows.into_iter().map(|(_, row)| row).collect();
+        Self { rows, pending }.apply_page()
     }
 
     /// Whether the rows are already the final list, with no pagination, sorting or filtering pending.

@@ -70,12 +70,10 @@ pub fn success_response(reply: ApiResponse, encoding: Encoding) -> Response<Body
             streamed(bytes, "application/octet-stream", &headers)
         }
         ApiResponse::Events(events) => streamed(events, "text/event-stream", &[]),
-        ApiResponse::Created(Some(location)) => build_response(
-            StatusCode::CREATED,
-            Vec::new(),
-            &[(header::LOCATION, location)],
-        ),
-        ApiResponse::Created(None) => build_response(StatusCode::CREATED, Vec::new(), &[]),
+        ApiResponse::Created(location) => {
+            let location = location.map(|location| (header::LOCATION, location));
+            build_response(StatusCode::CREATED, Vec::new(), location.as_slice())
+        }
         ApiResponse::NoContent => build_response(StatusCode::NO_CONTENT, Vec::new(), &[]),
         ApiResponse::SeeOther(target) => build_response(
             StatusCode::SEE_OTHER,

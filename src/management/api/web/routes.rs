@@ -122,10 +122,10 @@ const TABLE: &[ApiRoute] = table! {
     "health/checks/certificate-expiration/*/*": GET Any certificates::check_expiration(within, unit);
     "health/checks/metadata-store/initialized": GET Any health::topology_has_leader();
     "health/checks/metadata-store/initialized/with-data": GET Any health::topology_has_leader();
-    "health/checks/quorum-queues-without-elected-leaders/all-vhosts": GET Any health::leaderless();
-    "health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/*": GET Any health::leaderless_matching(pattern);
-    "health/checks/quorum-queues-without-elected-leaders/vhost/*": GET Any health::leaderless_in(vhost);
-    "health/checks/quorum-queues-without-elected-leaders/vhost/*/pattern/*": GET Any health::leaderless_in_matching(vhost, pattern);
+    "health/checks/quorum-queues-without-elected-leaders/all-vhosts": GET Any health::leaderless(pattern);
+    "health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/*": GET Any health::leaderless(pattern);
+    "health/checks/quorum-queues-without-elected-leaders/vhost/*": GET Any health::leaderless_in(vhost, pattern);
+    "health/checks/quorum-queues-without-elected-leaders/vhost/*/pattern/*": GET Any health::leaderless_in(vhost, pattern);
 
     "vhosts": GET Any vhosts::list_all();
     "vhosts/*" "vhost {1}": GET Admin vhosts::get(name), PUT Admin "set" vhosts::write(name), DELETE Admin "delete" vhosts::delete(name);
@@ -322,7 +322,7 @@ const fn verb(method: &str, verbs: &[&'static str]) -> &'static str {
     }
 }
 
-/// Returns the first `N` matched path segments, as a handler's arguments.
+/// Returns the first `N` matched path segments, as a handler's arguments. An argument that the path lacks is empty.
 fn first<'a, const N: usize>(names: &[&'a str]) -> [&'a str; N] {
     array::from_fn(|at| names.get(at).copied().unwrap_or_default())
 }
