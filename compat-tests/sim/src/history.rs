@@ -17,6 +17,8 @@ use crate::stall::StallWatch;
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(5);
 /// The broker's tolerance when it compares two clocks, plus a round trip.
 const COMPARISON_ERROR: Duration = Duration::from_millis(50);
+/// The time that a broker set may need to learn that a consumer has left.
+const DEPARTURE_LAG: Duration = Duration::from_secs(1);
 
 /// Identifies a message. Its text form is the message id and the start of the body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -134,8 +136,8 @@ pub struct Delivery {
 /// The first deliveries that a consumer has seen of one queue, message group and priority.
 #[derive(Default)]
 struct Sequence {
-    /// The last message number of each publisher.
-    numbers: BTreeMap<(u64, Option<Placement>), u64>,
+    /// The last message number of each publisher, and the time of its delivery.
+    numbers: BTreeMap<(u64, Option<Placement>), (u64, Duration)>,
     /// The latest time of publishing, and the latest on a node that cannot have missed a failover.
     newest: Duration,
     newest_informed: Duration,
@@ -363,7 +365,7 @@ impl History {
         if fresh {
             self.check_copies(id)?;
             self.check_delay(id, now)?;
-            self.check_order(delivery, moved)?;
+            self.check_order(delivery, moved, now)?;
         }
         self.check_exclusive(delivery)
     }
@@ -410,7 +412,12 @@ impl History {
     }
 
     /// Checks that a consumer sees each publisher's messages in order, and no abandoned message behind much later ones.
-    fn check_order(&mut self, delivery: &Delivery, moved: bool) -> Result<(), String> {
+    fn check_order(
+        &mut self,
+        delivery: &Delivery,
+        moved: bool,
+        now: Duration,
+    ) -> Result<(), String> {
         let (id, record) = (delivery.id, &self.records[&delivery.id]);
         let queue = &self.plan.queues[id.queue];
         // A queue that may be spread keeps its order only while it stays in one set.
@@ -464,14 +471,16 @@ impl History {
                 })
         };
         // What the broker had not yet read for a consumer that left returns without the flag `redelivered`.
-        let may_have_returned = !queue.exclusive()
-            && (self.departures.get(&id.queue)).is_some_and(|left| *left >= record.published);
-        match sequence.numbers.insert(publisher, id.number) {
-            Some(before)
+        let may_have_returned = |overtaken: Duration| {
+            let left = self.departures.get(&id.queue);
+            !queue.exclusive() && left.is_some_and(|left| *left + DEPARTURE_LAG >= overtaken)
+        };
+        match sequence.numbers.insert(publisher, (id.number, now)) {
+            Some((before, at))
                 if before >= id.number
                     && !Exemption::OrderAcrossPartition.applies_if(may_overtake(before))
                     && !Exemption::OrderFromLeasePool.applies_if(was_pooled_elsewhere())
-                    && !Exemption::OrderAfterDeparture.applies_if(may_have_returned) =>
+                    && !Exemption::OrderAfterDeparture.applies_if(may_have_returned(at)) =>
             {
                 Err(format!(
                     "order: consumer {} received {id} after number {before}",
