@@ -61,6 +61,14 @@ fn unexpected(text: impl Into<String>) -> ProtocolError {
 }
 
 impl Content {
+    /// Returns the size of what has arrived of an incomplete body.
+    pub fn received_bytes(&self) -> u64 {
+        match self {
+            Self::Body(partial) => partial.incoming.size - partial.remaining,
+            Self::Method | Self::Header(_) => 0,
+        }
+    }
+
     /// Consumes one frame and returns the command that it completes, if any. Bodies above `keep_max` bytes are counted but not stored.
     ///
     /// # Errors

@@ -5,13 +5,12 @@
 
 use bytes::BytesMut;
 
-/// By default, a blocked connection stops reading once it has this much of a frame.
+/// A blocked connection stops reading once it has this much of a frame.
 const LARGE_FRAME_BYTES: usize = 64 * 1024;
 
 /// See the module's description.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct PublishHold {
-    large_frame_bytes: usize,
     is_blocked: bool,
     /// The size of the incomplete frame in the input buffer.
     partial_bytes: usize,
@@ -20,29 +19,11 @@ pub struct PublishHold {
     has_turn: bool,
 }
 
-impl Default for PublishHold {
-    fn default() -> Self {
-        Self::new(LARGE_FRAME_BYTES)
-    }
-}
-
 impl PublishHold {
-    /// Creates it for a protocol whose frames count as large from this size on.
-    #[must_use]
-    pub fn new(large_frame_bytes: usize) -> Self {
-        Self {
-            large_frame_bytes,
-            is_blocked: false,
-            partial_bytes: 0,
-            is_within_message: false,
-            has_turn: false,
-        }
-    }
-
     /// Begins or ends the block.
     pub fn set_blocked(&mut self, is_blocked: bool) {
         if is_blocked != std::mem::replace(&mut self.is_blocked, is_blocked) {
-            self.is_within_message = is_blocked && self.partial_bytes >= self.large_frame_bytes;
+            self.is_within_message = is_blocked && self.partial_bytes >= LARGE_FRAME_BYTES;
         }
     }
 
@@ -68,7 +49,7 @@ impl PublishHold {
     #[must_use]
     #[inline]
     pub fn stops_reading(&self) -> bool {
-        self.holds_publishes() && self.partial_bytes >= self.large_frame_bytes
+        self.holds_publishes() && self.partial_bytes >= LARGE_FRAME_BYTES
     }
 
     /// Notes the input that is left when the session needs more.

@@ -369,9 +369,10 @@ impl Connection {
         }
         let has_turn = wants_turn && node.memory.reading_turn.ask(id, now);
         self.io.frontend.allow_finishing_message(has_turn);
+        let may_read = has_turn && !self.gate.is_backpressured();
         let new_request = || Box::new(TurnRequest::new(now));
         if wants_turn
-            && (self.turn_request.get_or_insert_with(new_request)).has_stalled(has_turn, now)
+            && (self.turn_request.get_or_insert_with(new_request)).has_stalled(may_read, now)
         {
             self.turn_request = Some(new_request());
             let reason = "a half-sent message made no progress during a memory alarm";

@@ -335,3 +335,16 @@ fn a_blocked_connection_finishes_its_message_when_allowed_and_begins_no_other() 
     peer.expect(&["1 Publish"], &[]);
     assert!(!peer.session.wants_input());
 }
+
+#[test]
+fn a_body_that_stalled_before_an_alarm_is_reported_until_the_close() {
+    use leveret_client::Frontend;
+    let mut peer = Peer::with_channel();
+    let publish = publish_frame(1, "", "q", false);
+    peer.bytes(&[publish, header_frame(1, 3, &[0, 0]), raw(3, 1, b"a")].concat());
+    assert!(!peer.session.is_blocked_within_message());
+    Session::set_blocked(&mut peer.session, Some("low on memory"));
+    assert!(peer.session.is_blocked_within_message());
+    peer.session.shutdown("stalled");
+    assert!(!peer.session.is_blocked_within_message());
+}

@@ -331,9 +331,7 @@ impl Frontend for Amqp10Connection {
     }
 
     fn is_blocked_within_message(&self) -> bool {
-        self.sessions
-            .values()
-            .any(LinkSession::is_shut_within_message)
+        self.is_blocked && self.sessions.values().any(LinkSession::is_within_message)
     }
 
     fn allow_finishing_message(&mut self, is_allowed: bool) {

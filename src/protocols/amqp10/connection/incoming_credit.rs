@@ -25,7 +25,7 @@ impl LinkSession {
             self.renew_link_credit(io, true);
         }
         let has_changed = std::mem::replace(&mut self.is_window_shut, shuts_window) != shuts_window;
-        self.finishes_message = may_finish_message && self.is_shut_within_message();
+        self.finishes_message = may_finish_message && shuts_window && self.is_within_message();
         if !self.is_ending && (has_changed || is_low || self.finishes_message) {
             if !shuts_window {
                 self.incoming_window = INCOMING_WINDOW;
@@ -37,10 +37,10 @@ impl LinkSession {
         }
     }
 
-    pub fn is_shut_within_message(&self) -> bool {
+    pub fn is_within_message(&self) -> bool {
         let is_partial =
             |link: &LinkEnd| matches!(link, LinkEnd::Incoming(link) if link.partial.is_some());
-        self.is_window_shut && self.links.values().any(is_partial)
+        self.links.values().any(is_partial)
     }
 
     fn renew_link_credit(&mut self, io: &mut SessionIo, pauses: bool) {

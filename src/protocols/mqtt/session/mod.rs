@@ -23,8 +23,7 @@ use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCause, ErrorCode, Li
 use leveret_client::{ChannelRequest, Settlement};
 use leveret_core::mqtt::MqttDisconnect;
 use leveret_transport::{
-    CloseCode, LoginFailure, ProtocolSession, PublishHold, RequestQueue, SessionIo, SessionLogin,
-    SessionRequest,
+    CloseCode, LoginFailure, ProtocolSession, RequestQueue, SessionIo, SessionLogin, SessionRequest,
 };
 
 pub use self::connect::MqttPeer;
@@ -49,6 +48,8 @@ const COMMITS: ChannelId = ChannelId(1);
 /// No more packets are parsed while this many steps, bytes of messages or unanswered publishes are waiting.
 const STEPS_MAX: Limit<usize> = Limit::new(256, 2);
 const STEP_BYTES_MAX: usize = 1024 * 1024;
+/// The limit during a block, which the messages of many connections would otherwise keep up. Pings behind less are answered.
+const BLOCKED_STEP_BYTES_MAX: usize = 64 * 1024;
 const UNANSWERED_MAX: Limit<usize> = Limit::new(4096, 1);
 
 /// The reason that [`leveret_client::Frontend::shut_down`] gets when another connection has taken the session.
@@ -142,11 +143,7 @@ impl MqttSession {
     #[must_use]
     pub fn new(settings: Arc<MqttSettings>, peer: MqttPeer) -> Self {
         Self {
-            io: SessionIo {
-                // Smaller publishes wait among the steps, so that the pings behind them are answered.
-                hold: PublishHold::new(STEP_BYTES_MAX),
-                ..SessionIo::default()
-            },
+            io: SessionIo::default(),
             settings,
             peer: Some(Box::new(peer)),
             version: None,
@@ -364,6 +361,7 @@ impl MqttSession {
     fn may_parse(&self) -> bool {
         let has_room = self.steps.waiting().len() < STEPS_MAX.get()
             && self.step_bytes < STEP_BYTES_MAX
+            && (self.step_bytes < BLOCKED_STEP_BYTES_MAX || !self.io.hold.holds_publishes())
             && self.gated.len() < UNANSWERED_MAX.get();
         let is_ending = matches!(self.steps.waiting().back(), Some(MqttStep::Disconnect(..)));
         (self.is_accepted || self.version.is_none())

@@ -40,14 +40,15 @@ impl TurnRequest {
         }
     }
 
-    /// Notes the answer to the request, and returns whether the message has stalled.
-    pub fn has_stalled(&mut self, has_turn: bool, now: Instant) -> bool {
+    /// Notes whether the connection `may_read`, and returns whether the message has stalled.
+    pub fn has_stalled(&mut self, may_read: bool, now: Instant) -> bool {
+        // A pause of the node is not the client's fault either.
+        if !may_read || now >= self.asks_at + RESUMPTION_TIMEOUT / 2 {
+            self.waited_at = now;
+        }
         self.asks_at = now + RETRY_INTERVAL;
         if self.read_bytes >= PROGRESS_BYTES {
             (self.read_bytes, self.progress_at) = (0, now);
-        }
-        if !has_turn {
-            self.waited_at = now;
         }
         now >= self.progress_at + STALL_TIMEOUT && now >= self.waited_at + RESUMPTION_TIMEOUT
     }
@@ -129,9 +130,9 @@ mod test {
             request.has_stalled(has_turn, start + Duration::from_secs(seconds))
         };
         assert!(!has_stalled(100, false, 0), "it has only waited");
-        assert!(!has_stalled(101, true, 0));
-        assert!(!has_stalled(102, true, PROGRESS_BYTES));
-        assert!(!has_stalled(121, true, 8));
-        assert!(has_stalled(122, true, 8), "heartbeats are no progress");
+        assert!(!has_stalled(110, true, 0), "the node has paused");
+        assert!(!has_stalled(111, true, PROGRESS_BYTES));
+        let first = (112..200).find(|seconds| has_stalled(*seconds, true, 8));
+        assert_eq!(first, Some(131), "heartbeats are no progress");
     }
 }
