@@ -126,7 +126,6 @@ pub enum ClusterCommand {
         name: String,
     },
     /// Remove a node from the cluster after moving its replicas to other nodes. The node need not be running
-    #[command(visible_alias = "leave")]
     Forget {
         /// The node name, such as rabbit@host
         name: String,
