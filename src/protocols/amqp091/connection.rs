@@ -15,6 +15,11 @@ use super::{Body, ChannelRequest, PublishRun, Request, SessionConfig};
 use leveret_amqp::{AMQPClass, FieldTable, Frame, FrameDecoder, Method, ReplyCode};
 use leveret_base::{ChannelId, Millis};
 
+/// Half-read bodies of this size are finished during a memory alarm even if other channels' frames come between their own.
+const LARGE_BODY_BYTES: u64 = 1024 * 1024;
+/// Those frames pass the alarm, so this much content ends the attempt.
+const INTERLEAVED_BYTES_MAX: usize = 64 * 1024 * 1024;
+
 const EXPECTED_METHOD_FRAME: &str = "expected method frame, got non method frame instead";
 
 /// The lifecycle state of a connection.
@@ -84,13 +89,15 @@ pub struct Session {
     pub(super) close_reason: Option<String>,
     /// Channels with confirms to flush.
     pub(super) dirty: Vec<ChannelId>,
-    pub(super) alarm: Option<String>,
+    alarm: Option<String>,
     /// The connection sent content during a resource alarm. Nothing is read until the alarm clears.
     pub(super) blocked: bool,
     /// Whether the last content frame was a part of a body, but not its end.
     pub(super) is_within_body: bool,
-    /// Whether it reads the rest of that body while it is blocked.
+    /// Whether it reads the rest of its half-read messages while it is blocked.
     pub(super) may_finish_body: bool,
+    /// The size of the content that it has read since the alarm began.
+    bytes_in_alarm: usize,
 }
 
 impl Session {
@@ -115,6 +122,7 @@ impl Session {
             blocked: false,
             is_within_body: false,
             may_finish_body: false,
+            bytes_in_alarm: 0,
         }
     }
 
@@ -210,6 +218,10 @@ impl Session {
     /// backlogs are full, or too many requests are unpolled.
     #[must_use]
     pub fn wants_input(&self) -> bool {
+        let can_finish = || {
+            self.is_within_body
+                || (self.bytes_in_alarm < INTERLEAVED_BYTES_MAX && self.is_blocked_within_body())
+        };
         match self.state {
             _ if self.is_closed() => false,
             SessionState::Header
@@ -219,7 +231,7 @@ impl Session {
             | SessionState::AwaitingCloseOk
             | SessionState::DelayingClose => true,
             SessionState::Running => {
-                (!self.blocked || (self.is_within_body && self.may_finish_body))
+                (!self.blocked || (self.may_finish_body && can_finish()))
                     && self.pending.is_empty()
                     && self.core.has_room()
             }
@@ -231,6 +243,12 @@ impl Session {
         }
     }
 
+    /// Returns whether an alarm has found a half-read message: that of the last frame, or a large one between other channels' frames.
+    pub(super) fn is_blocked_within_body(&self) -> bool {
+        let sizes = self.channels.iter().map(|one| one.content.received_bytes());
+        self.alarm.is_some() && (self.is_within_body || sizes.sum::<u64>() >= LARGE_BODY_BYTES)
+    }
+
     /// Raises (`Some`, with a reason such as `low on memory`) or clears the resource alarm. A connection is blocked only once it sends
     /// content, and gets connection.blocked if it supports that.
     pub fn set_blocked(&mut self, reason: Option<&str>) {
@@ -238,6 +256,7 @@ impl Session {
         if self.alarm.is_some() || !std::mem::take(&mut self.blocked) {
             return;
         }
+        self.bytes_in_alarm = 0;
         self.core.io.timers.received();
         if self.client.blocked_notify && matches!(self.state, SessionState::Running) {
             let unblocked = Class::Unblocked(Unblocked {});
@@ -280,6 +299,9 @@ impl Session {
         let is_body = matches!(part, ChannelFrame::Body(_));
         self.handle_channel_frame(channel, part, bytes)?;
         if content {
+            if self.blocked {
+                self.bytes_in_alarm += bytes;
+            }
             self.is_within_body = is_body
                 && self
                     .channels

@@ -112,9 +112,7 @@ impl Frontend for Session {
     }
 
     fn is_blocked_within_message(&self) -> bool {
-        // Only the body of the last frame can be finished. Other channels' large bodies stall, which closes the connection in the end.
-        let sizes = self.channels.iter().map(|one| one.content.received_bytes());
-        self.alarm.is_some() && (self.is_within_body || sizes.sum::<u64>() >= 1 << 20)
+        self.is_blocked_within_body()
     }
 
     fn allow_finishing_message(&mut self, is_allowed: bool) {

@@ -348,3 +348,20 @@ fn a_body_that_stalled_before_an_alarm_is_reported_until_the_close() {
     peer.session.shutdown("stalled");
     assert!(!peer.session.is_blocked_within_message());
 }
+
+#[test]
+fn a_large_body_is_finished_in_an_alarm_although_another_channel_interrupts_it() {
+    let mut peer = Peer::with_channel();
+    peer.open_channel(2);
+    let part = raw(3, 1, &[0; 4000]);
+    let header = header_frame(1, 301 * 4000, &[0, 0]);
+    peer.bytes(&[publish_frame(1, "", "q", false), header, part.repeat(300)].concat());
+    peer.session.set_blocked(Some("low on memory"));
+    peer.session.may_finish_body = true;
+    peer.bytes(&[publish(2, "q", "between"), part, publish(2, "q", "next")].concat());
+    peer.expect(
+        &["2 Publish", "1 Publish"],
+        &["0 Blocked { reason: \"low on memory\" }"],
+    );
+    assert!(!peer.session.wants_input());
+}
