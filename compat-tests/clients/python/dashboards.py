@@ -85,7 +85,7 @@ class Prometheus:
             with urllib.request.urlopen(url, timeout=10) as answer:
                 return json.load(answer)["data"]["result"]
         except urllib.error.HTTPError as error:
-            return [{"error": json.load(error).get("error")}]
+            return [] if error.code == 503 else [{"error": json.load(error).get("error")}]
         except OSError:
             return []
 
