@@ -40,7 +40,7 @@ use crate::consume::Receivers;
 use crate::node::Broker;
 use crate::node::access::clients::{ChannelView, ConnectionCommand, ConnectionDetails, Endpoints};
 use crate::node::caller::Caller;
-use crate::node::limits::reading_turn::TurnRequest;
+use crate::node::limits::reading_turn::{TurnRequest, TurnUse};
 use crate::node::lost_queues::EXCLUSIVE_QUEUE_LOST;
 use crate::publish::context::ClientContext;
 use crate::work::{ClientIo, PendingWork, Posted, RequestTasks, Work};
@@ -369,14 +369,18 @@ impl Connection {
         }
         let has_turn = wants_turn && node.memory.reading_turn.ask(id, now);
         self.io.frontend.allow_finishing_message(has_turn);
-        let may_read = has_turn && !self.gate.is_backpressured();
-        let new_request = || Box::new(TurnRequest::new(now));
-        if wants_turn
-            && (self.turn_request.get_or_insert_with(new_request)).has_stalled(may_read, now)
-        {
-            self.turn_request = Some(new_request());
-            let reason = "a half-sent message made no progress during a memory alarm";
-            self.io.frontend.shut_down(&BrokerError::forced(reason));
+        if !wants_turn {
+            return;
+        }
+        let request = (self.turn_request).get_or_insert_with(|| Box::new(TurnRequest::new(now)));
+        match request.judge(has_turn && !self.gate.is_backpressured(), now) {
+            TurnUse::ReadsOrWaits => {}
+            TurnUse::Unused => node.memory.reading_turn.end(id),
+            TurnUse::Stalled => {
+                node.memory.reading_turn.end(id);
+                let reason = "a half-sent message made no progress during a memory alarm";
+                self.io.frontend.shut_down(&BrokerError::forced(reason));
+            }
         }
     }
 

@@ -11,15 +11,25 @@ use tokio::time::Instant;
 
 /// A connection that wants the turn asks for it at this interval.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest turn, so that a stalled client delays the others only briefly.
+/// The longest turn, so that a slow client delays the others only briefly.
 const TURN_MAX: Duration = Duration::from_secs(3);
-/// A message has stalled if less than this much of it arrives in that time. Heartbeats stay below the size.
+/// This much of a message counts as progress. Heartbeats stay below it.
 const PROGRESS_BYTES: usize = 4096;
+/// A turn ends as unused after this time without progress.
+const UNUSED_AFTER: Duration = Duration::from_millis(250);
+/// A message has stalled if it has made no progress for this time, which includes this many unused turns.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// A client that has waited for its turn gets this long to continue.
-const RESUMPTION_TIMEOUT: Duration = Duration::from_secs(2);
+const UNUSED_TURNS_MIN: u32 = 2;
 
-/// One connection's wish for the turn.
+/// What a connection makes of its turns.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum TurnUse {
+    ReadsOrWaits,
+    Unused,
+    Stalled,
+}
+
+/// One connection's request for the turn.
 #[derive(Debug)]
 pub(crate) struct TurnRequest {
     /// The time at which it asks again.
@@ -27,7 +37,9 @@ pub(crate) struct TurnRequest {
     /// What it has read since its last progress.
     pub read_bytes: usize,
     progress_at: Instant,
-    waited_at: Instant,
+    /// The time since which it could have read, but has not.
+    idle_since: Instant,
+    unused_turns: u32,
 }
 
 impl TurnRequest {
@@ -36,21 +48,29 @@ impl TurnRequest {
             asks_at: now,
             read_bytes: 0,
             progress_at: now,
-            waited_at: now,
+            idle_since: now,
+            unused_turns: 0,
         }
     }
 
-    /// Notes whether the connection `may_read`, and returns whether the message has stalled.
-    pub fn has_stalled(&mut self, may_read: bool, now: Instant) -> bool {
+    /// Notes whether the connection `may_read` now.
+    pub fn judge(&mut self, may_read: bool, now: Instant) -> TurnUse {
+        if self.read_bytes >= PROGRESS_BYTES {
+            *self = Self::new(now);
+        }
         // A pause of the node is not the client's fault either.
-        if !may_read || now >= self.asks_at + RESUMPTION_TIMEOUT / 2 {
-            self.waited_at = now;
+        if !may_read || now >= self.asks_at + UNUSED_AFTER {
+            self.idle_since = now;
         }
         self.asks_at = now + RETRY_INTERVAL;
-        if self.read_bytes >= PROGRESS_BYTES {
-            (self.read_bytes, self.progress_at) = (0, now);
+        if now < self.idle_since + UNUSED_AFTER {
+            return TurnUse::ReadsOrWaits;
         }
-        now >= self.progress_at + STALL_TIMEOUT && now >= self.waited_at + RESUMPTION_TIMEOUT
+        (self.idle_since, self.unused_turns) = (now, self.unused_turns + 1);
+        match self.unused_turns >= UNUSED_TURNS_MIN && now >= self.progress_at + STALL_TIMEOUT {
+            true => TurnUse::Stalled,
+            false => TurnUse::Unused,
+        }
     }
 }
 
@@ -122,17 +142,29 @@ mod test {
     }
 
     #[test]
-    fn a_message_stalls_only_if_its_client_leaves_a_turn_unused() {
-        let start = Instant::now();
-        let mut request = TurnRequest::new(start);
-        let mut has_stalled = |seconds, has_turn, bytes| {
-            request.read_bytes += bytes;
-            request.has_stalled(has_turn, start + Duration::from_secs(seconds))
+    fn a_message_stalls_only_if_its_client_leaves_its_turns_unused() {
+        let mut now = Instant::now();
+        let mut request = TurnRequest::new(now);
+        // Returns the first of 1,000 asks with this result. Each follows a pause, and this many bytes.
+        let mut first = |wanted: TurnUse, may_read, pause_ms, bytes| {
+            (1..=1000).find(|_| {
+                now += Duration::from_millis(pause_ms);
+                request.read_bytes += bytes;
+                request.judge(may_read, now) == wanted
+            })
         };
-        assert!(!has_stalled(100, false, 0), "it has only waited");
-        assert!(!has_stalled(110, true, 0), "the node has paused");
-        assert!(!has_stalled(111, true, PROGRESS_BYTES));
-        let first = (112..200).find(|seconds| has_stalled(*seconds, true, 8));
-        assert_eq!(first, Some(131), "heartbeats are no progress");
+        assert_eq!(first(TurnUse::Unused, false, 100, 0), None, "it waits");
+        assert_eq!(
+            first(TurnUse::Unused, true, 5000, 0),
+            None,
+            "the node pauses"
+        );
+        assert_eq!(first(TurnUse::Unused, true, 100, 0), Some(3));
+        assert_eq!(first(TurnUse::Unused, true, 100, PROGRESS_BYTES), None);
+        assert_eq!(
+            first(TurnUse::Stalled, true, 100, 8),
+            Some(201),
+            "heartbeats are no progress"
+        );
     }
 }
