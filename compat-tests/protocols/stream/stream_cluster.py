@@ -3,7 +3,7 @@
 import contextlib
 import itertools
 import json
-import select
+import selectors
 import socket
 import threading
 
@@ -27,6 +27,23 @@ def placement(nodes, stream):
     [leader] = [node for node in nodes if name_of(node) == row["leader"]]
     followers = [node for node in nodes if name_of(node) in row["members"] and node is not leader]
     return leader, followers, [node for node in nodes if name_of(node) not in row["members"]]
+
+
+def readable(sockets, timeout=None):
+    """Returns the sockets that have input. Unlike `select.select`, it accepts descriptors above 1023."""
+    with selectors.PollSelector() as selector:
+        for one in sockets:
+            selector.register(one, selectors.EVENT_READ)
+        return [key.fileobj for key, _ in selector.select(timeout)]
+
+
+def relay(client, server):
+    """Copies bytes in both directions until one side closes."""
+    while True:
+        for source in readable([client, server]):
+            if not (data := source.recv(65_536)):
+                return
+            (server if source is client else client).sendall(data)
 
 
 class LoadBalancer:
@@ -57,11 +74,7 @@ class LoadBalancer:
 
     def forward(self, client):
         with client, contextlib.suppress(OSError), self.connect() as server:
-            while True:
-                for source in select.select([client, server], [], [])[0]:
-                    if not (data := source.recv(65_536)):
-                        return
-                    (server if source is client else client).sendall(data)
+            relay(client, server)
 
 
 class ReconnectingClient(threading.Thread):

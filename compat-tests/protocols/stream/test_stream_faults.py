@@ -1,7 +1,6 @@
 """Streams on five nodes, two of which have no replica, and whose nodes are killed."""
 
 import contextlib
-import select
 import time
 
 import pytest
@@ -11,7 +10,7 @@ from amqp10_types import Described
 from nodes import REPEATED_KILLS, cluster, is_replicated
 from processes import wait_for
 from stomp_wire import TcpStream
-from stream_cluster import NamedPublisher, ResumingReader, bodies_of, name_of, placement, status_of
+from stream_cluster import NamedPublisher, ResumingReader, bodies_of, name_of, placement, readable, status_of
 from stream_fixtures import StreamClients, group, numbers, output_of
 from stream_wire import NEXT, Code, Key, at_offset, entry
 
@@ -183,7 +182,7 @@ def test_nothing_is_confirmed_without_a_majority_and_nothing_is_lost_when_it_ret
             client.send_entries([(number, entry(f"{index} {number}"))])
         clock.expect(Key.HEARTBEAT)
         clock.send(Key.HEARTBEAT)
-    assert select.select([client.socket for client in clients], [], [], 0)[0] == []
+    assert readable([client.socket for client in clients], 0) == []
     followers[0].start()
     assert [client.outcomes(20) for client in clients] == [[(number, Code.OK) for number in range(20)]] * 3
     streams.connect(node=leader).publisher(streams.name).publish("end")

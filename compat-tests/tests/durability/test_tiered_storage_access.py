@@ -7,7 +7,6 @@ import base64
 import contextlib
 import http.server
 import json
-import select
 import socket
 import ssl
 import threading
@@ -19,6 +18,7 @@ from certificates import Authority
 from nodes import Leveret
 from processes import wait_for
 from s3_rules import AccessKey, Request, error_document, refusal_of
+from stream_cluster import relay
 from test_tiered_storage import succeeds
 
 pytestmark = pytest.mark.long
@@ -82,9 +82,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.server.seen.append((self.command, self.path, self.headers))
         with socket.create_connection(("127.0.0.1", int(self.path.rsplit(":", 1)[1]))) as server, contextlib.suppress(OSError):
             self.reply(200)
-            sinks = {self.connection: server, server: self.connection}
-            while data := (source := select.select(list(sinks), [], [])[0][0]).recv(1 << 16):
-                sinks[source].sendall(data)
+            relay(self.connection, server)
         self.close_connection = True
 
 
