@@ -21,7 +21,7 @@ const UNUSED_AFTER: Duration = Duration::from_millis(250);
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const UNUSED_TURNS_MIN: u32 = 2;
 
-/// What a connection makes of its turns.
+/// Whether a connection reads its half-read message when it has the turn.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TurnUse {
     ReadsOrWaits,
@@ -34,7 +34,7 @@ pub(crate) enum TurnUse {
 pub(crate) struct TurnRequest {
     /// The time at which it asks again.
     pub asks_at: Instant,
-    /// What it has read since its last progress.
+    /// The number of bytes that the connection has read since `progress_at`.
     pub read_bytes: usize,
     progress_at: Instant,
     /// The time since which it could have read, but has not.
