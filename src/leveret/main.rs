@@ -14,8 +14,6 @@ use leveret::http::LogTail;
 use leveret::node::telemetry;
 use rustix::process::{Resource, Rlimit, geteuid, setrlimit};
 
-use leveret_allocator as _;
-
 use cli::server::{self, ServerArgs};
 use cli::{Cli, Command, ConfigCommand, Options, ctl, doctor, probe, process};
 
@@ -221,9 +219,11 @@ fn start(options: &Options, loaded: Loaded) -> ExitCode {
     if let Err(error) = telemetry::start(&loaded.config, Arc::clone(&tail)) {
         return fail(&error);
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build();
+    let runtime = leveret_allocator::return_freed_memory().and_then(|()| {
+        tokio::runtime::Builder::new_multi_thread()
+            .enable_all()
+            .build()
+    });
     match runtime {
         Ok(runtime) => {
             let code = runtime.block_on(process::serve(options, loaded, tail));
