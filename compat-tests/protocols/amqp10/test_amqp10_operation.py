@@ -126,18 +126,15 @@ def test_an_alarm_shuts_the_window_but_lets_consumers_go_on(own):
     assert bodies(receiver.take(2)) == [b"in flight", b"after"]
 
 
-def test_a_half_read_message_is_finished_frame_by_frame_during_a_memory_alarm(own):
+def test_a_half_read_message_is_finished_after_a_memory_alarm(own):
     sender, encoded = own.session.sender(own.queue()), message(b"half-read")
     number = sender.start(encoded[:2], more=True)
     ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1")
-    first = own.session.expect("flow", lambda one: one.incoming_window == 1).next_incoming_id
-    sender.transfer(encoded[2:4], more=True)
-    assert own.session.expect("flow", lambda one: one.next_incoming_id == first + 1).incoming_window == 1
-    sender.transfer(encoded[4:])
-    assert sender.outcome(number).kind == "accepted"
-    own.session.flow(echo=True)
-    assert own.session.expect("flow", lambda one: one.next_incoming_id == first + 2).incoming_window == 0
+    own.session.expect("flow", lambda one: one.incoming_window == 0)
     ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1000GB")
+    own.session.expect("flow", lambda one: one.incoming_window > 0)
+    sender.transfer(encoded[2:])
+    assert sender.outcome(number).kind == "accepted"
 
 
 def test_an_alarm_takes_the_publishers_credit_in_a_session_with_transactions(own):

@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import json
+import select
 from urllib.parse import quote
 
 import pytest
@@ -120,28 +121,44 @@ def test_a_memory_alarm_blocks_senders_but_not_consumers(own, queue, listener):
     assert consumer.bodies(1) == [b"during"]
 
 
-def test_a_half_read_message_is_finished_during_a_memory_alarm_but_the_next_one_waits(own, queue):
-    sender, body = own.connect(), b"x" * 300_000
-    first, second = (encode("SEND", {"destination": queue, "receipt": receipt}, body) for receipt in ("first", "second"))
-    sender.stream.write(first[:200_000])
-    wait_for(lambda: own.row_of(sender)["recv_oct"] >= 200_000, "the first part to be read")
-    ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1")
-    wait_for(lambda: own.node.request("GET", "health/checks/alarms")[0] == 503, "the alarm")
-    sender.stream.write(first[200_000:])
-    assert sender.expect("RECEIPT")["receipt-id"] == "first"
-    sender.stream.write(second[:100_000])
-    wait_for(lambda: own.row_of(sender)["state"] == "blocked", "the sender to be blocked within the second message")
+def begin_message(own, queue, size, sent):
+    """Returns a client whose message the node has read in part, and the rest of its frame."""
+    sender, frame = own.connect(), encode("SEND", {"destination": queue, "receipt": "large", "content-length": str(size)}, b"x" * size)
+    sender.stream.write(frame[:sent])
+    wait_for(lambda: own.row_of(sender)["recv_oct"] >= sent, "the first part to be read")
+    return sender, frame[sent:]
+
+
+def test_half_read_messages_do_not_raise_the_memory_alarm(own, queue):
     ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1000GB")
-    sender.stream.write(second[100_000:])
-    assert sender.expect("RECEIPT")["receipt-id"] == "second"
+    senders = [begin_message(own, queue, 4_000_000, 3_900_000) for _ in range(30)]
+    # The node's other memory is 80 MB below this watermark. The command measures the memory again.
+    memory = own.node.api("GET", "nodes")[0]["mem_used"]
+    ctl(own.node, "set_vm_memory_high_watermark", "absolute", str(memory - 37_000_000))
+    assert own.node.request("GET", "health/checks/alarms")[0] == 200
+    for sender, rest in senders:
+        sender.stream.write(rest)
+        assert sender.expect("RECEIPT")["receipt-id"] == "large"
 
 
-def test_a_client_that_falls_silent_within_a_message_is_closed_during_a_memory_alarm(own, queue):
-    sender = own.connect()
-    sender.stream.write(encode("SEND", {"destination": queue}, b"x" * 300_000)[:200_000])
-    wait_for(lambda: own.row_of(sender)["recv_oct"] >= 200_000, "the first part to be read")
+def test_a_half_read_message_waits_for_the_end_of_an_alarm(own, queue):
+    sender, rest = begin_message(own, queue, 300_000, 200_000)
     ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1")
-    [error] = sender.remaining()
+    wait_for(lambda: own.row_of(sender)["state"] == "blocked", "the sender to be blocked within its message")
+    ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1000GB")
+    sender.stream.write(rest)
+    assert sender.expect("RECEIPT")["receipt-id"] == "large"
+
+
+def test_a_client_that_falls_silent_within_a_message_is_closed_when_another_needs_its_memory(own, queue):
+    # Large messages may reserve a quarter of the watermark, which has room for 19 of these. The oldest needs none.
+    ctl(own.node, "set_vm_memory_high_watermark", "absolute", "300MiB")
+    silent = {client.stream.socket: client for client, _ in (begin_message(own, queue, 4_000_000, 200_000) for _ in range(20))}
+    sender, rest = begin_message(own, queue, 4_000_000, 1000)
+    sender.stream.write(rest)
+    assert sender.expect("RECEIPT")["receipt-id"] == "large"
+    closed, _, _ = select.select(list(silent), [], [], DEADLINE)
+    [error] = silent[closed[0]].remaining()
     assert b"made no progress" in error.body
 
 

@@ -121,14 +121,6 @@ pub trait Frontend: Send {
     /// Reports that the block from [`Self::set_blocked`] applies to a message that this client has already published.
     fn block_publisher(&mut self) {}
 
-    /// Returns whether the block has found the front end in the middle of a message, which it keeps in memory.
-    fn is_blocked_within_message(&self) -> bool {
-        false
-    }
-
-    /// Sets whether the front end reads the rest of that message, although it is blocked.
-    fn allow_finishing_message(&mut self, _is_allowed: bool) {}
-
     /// Asks the front end to close the connection, for example because its user was deleted.
     fn shut_down(&mut self, reason: &BrokerError);
 

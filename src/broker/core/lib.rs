@@ -59,6 +59,7 @@ pub use node::forwarding::{HeldUpList, Obstacle};
 pub use node::limits::descriptors::{
     ConnectionSlot, descriptor_limit, open_descriptors, raise_descriptor_limit,
 };
+pub use node::limits::half_read::{HalfRead, UNRESERVED_BYTES};
 pub use node::limits::output_files::OutputFile;
 pub use node::limits::{alarm, memory};
 pub use node::links::LINK_PRODUCT;

@@ -3,7 +3,7 @@
 use std::io;
 use std::task::{Context, Poll};
 
-use bytes::BytesMut;
+use bytes::{BufMut, BytesMut};
 use socket2::SockRef;
 use tokio::io::{Interest, ReadBuf, Ready};
 use tokio::net::TcpStream;
@@ -117,10 +117,12 @@ impl WireStream {
 
 /// A read that does not fill the buffer has emptied the socket, so this clears the readiness without a second, empty read.
 fn read_socket(stream: &TcpStream, into: &mut BytesMut) -> io::Result<usize> {
+    /// The buffer of a large frame has room for megabytes of the next one, for which its connection has reserved no memory.
+    const READ_BYTES_MAX: usize = 512 * 1024;
     let mut count = 0;
     let read = stream.try_io(Interest::READABLE, || {
-        count = stream.try_read_buf(into)?;
-        match count > 0 && into.len() < into.capacity() {
+        count = stream.try_read_buf(&mut (&mut *into).limit(READ_BYTES_MAX))?;
+        match (1..READ_BYTES_MAX).contains(&count) && into.len() < into.capacity() {
             true => Err(io::ErrorKind::WouldBlock.into()),
             false => Ok(count),
         }

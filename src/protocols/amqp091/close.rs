@@ -106,7 +106,6 @@ impl Session {
     pub(super) fn begin_close(&mut self, failure: Option<Failure>) {
         self.flush_confirms();
         self.channels.clear();
-        self.is_within_body = false;
         self.core.backlog_bytes = 0;
         self.core.io.timers.stop();
         self.state = SessionState::Closing(failure);

@@ -14,11 +14,7 @@ use super::core::{Core, Failure, IntoClass, ZERO, class_and_method_ids, error, t
 use super::{Body, ChannelRequest, PublishRun, Request, SessionConfig};
 use leveret_amqp::{AMQPClass, FieldTable, Frame, FrameDecoder, Method, ReplyCode};
 use leveret_base::{ChannelId, Millis};
-
-/// Half-read bodies of this size are finished during a memory alarm even if other channels' frames come between their own.
-const LARGE_BODY_BYTES: u64 = 1024 * 1024;
-/// Those frames pass the alarm, so this much content ends the attempt.
-const INTERLEAVED_BYTES_MAX: usize = 64 * 1024 * 1024;
+use leveret_transport::HalfRead;
 
 const EXPECTED_METHOD_FRAME: &str = "expected method frame, got non method frame instead";
 
@@ -92,12 +88,8 @@ pub struct Session {
     alarm: Option<String>,
     /// The connection sent content during a resource alarm. Nothing is read until the alarm clears.
     pub(super) blocked: bool,
-    /// Whether the last content frame was a part of a body, but not its end.
-    pub(super) is_within_body: bool,
-    /// Whether it reads the rest of its half-read messages while it is blocked.
-    pub(super) may_finish_body: bool,
-    /// The size of the content that it has read since the alarm began.
-    bytes_in_alarm: usize,
+    /// Whether a channel may have a part of a body. This saves a search of all channels for each read.
+    may_have_partial_bodies: bool,
 }
 
 impl Session {
@@ -120,9 +112,7 @@ impl Session {
             dirty: Vec::new(),
             alarm: None,
             blocked: false,
-            is_within_body: false,
-            may_finish_body: false,
-            bytes_in_alarm: 0,
+            may_have_partial_bodies: false,
         }
     }
 
@@ -218,10 +208,6 @@ impl Session {
     /// backlogs are full, or too many requests are unpolled.
     #[must_use]
     pub fn wants_input(&self) -> bool {
-        let can_finish = || {
-            self.is_within_body
-                || (self.bytes_in_alarm < INTERLEAVED_BYTES_MAX && self.is_blocked_within_body())
-        };
         match self.state {
             _ if self.is_closed() => false,
             SessionState::Header
@@ -231,9 +217,7 @@ impl Session {
             | SessionState::AwaitingCloseOk
             | SessionState::DelayingClose => true,
             SessionState::Running => {
-                (!self.blocked || (self.may_finish_body && can_finish()))
-                    && self.pending.is_empty()
-                    && self.core.has_room()
+                !self.blocked && self.pending.is_empty() && self.core.has_room()
             }
             SessionState::LoggingIn
             | SessionState::Opening
@@ -243,10 +227,21 @@ impl Session {
         }
     }
 
-    /// Returns whether an alarm has found a half-read message: that of the last frame, or a large one between other channels' frames.
-    pub(super) fn is_blocked_within_body(&self) -> bool {
-        let sizes = self.channels.iter().map(|one| one.content.received_bytes());
-        self.alarm.is_some() && (self.is_within_body || sizes.sum::<u64>() >= LARGE_BODY_BYTES)
+    /// Returns the sizes of the bodies that have begun to arrive.
+    pub(super) fn partial_bodies(&mut self) -> HalfRead {
+        let mut all = HalfRead::default();
+        if self.may_have_partial_bodies {
+            for one in self
+                .channels
+                .iter()
+                .filter_map(|one| one.content.half_read())
+            {
+                all.received += one.received;
+                all.expected += one.expected;
+            }
+            self.may_have_partial_bodies = all.received > 0;
+        }
+        all
     }
 
     /// Raises (`Some`, with a reason such as `low on memory`) or clears the resource alarm. A connection is blocked only once it sends
@@ -256,7 +251,6 @@ impl Session {
         if self.alarm.is_some() || !std::mem::take(&mut self.blocked) {
             return;
         }
-        self.bytes_in_alarm = 0;
         self.core.io.timers.received();
         if self.client.blocked_notify && matches!(self.state, SessionState::Running) {
             let unblocked = Class::Unblocked(Unblocked {});
@@ -296,17 +290,8 @@ impl Session {
             return self.unexpected("channel frame before connection.open-ok");
         }
         let content = !matches!(part, ChannelFrame::Method(_));
-        let is_body = matches!(part, ChannelFrame::Body(_));
         self.handle_channel_frame(channel, part, bytes)?;
         if content {
-            if self.blocked {
-                self.bytes_in_alarm += bytes;
-            }
-            self.is_within_body = is_body
-                && self
-                    .channels
-                    .get(channel)
-                    .is_some_and(|one| matches!(one.content, Content::Body(_)));
             self.block_if_alarmed();
         }
         Ok(())
@@ -365,9 +350,13 @@ impl Session {
             Content::Method => (0, 0),
             Content::Header(_) | Content::Body(_) => (60, 40),
         };
+        let is_body = matches!(part, ChannelFrame::Body(_));
         match channel.content.take(part, keep_max) {
             Ok(Some(command)) => self.handle_command(id, command, bytes),
-            Ok(None) => Ok(()),
+            Ok(None) => {
+                self.may_have_partial_bodies |= is_body;
+                Ok(())
+            }
             Err(error) => Err((error, ids)),
         }
     }

@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use super::Body;
 use leveret_amqp::{ContentHeader, Method, ProtocolError, Publish, RawProperties, ReplyCode};
 use leveret_base::limits::BODY_SIZE_CEILING_BYTES;
+use leveret_transport::HalfRead;
 
 /// Body frames smaller than this are copied into one buffer. Larger ones stay slices of the input.
 const SLICE_BYTES_MIN: usize = 1024;
@@ -61,11 +62,18 @@ fn unexpected(text: impl Into<String>) -> ProtocolError {
 }
 
 impl Content {
-    /// Returns the size of what has arrived of an incomplete body.
-    pub fn received_bytes(&self) -> u64 {
+    /// Returns the sizes of an incomplete body, unless it is being discarded.
+    pub fn half_read(&self) -> Option<HalfRead> {
         match self {
-            Self::Body(partial) => partial.incoming.size - partial.remaining,
-            Self::Method | Self::Header(_) => 0,
+            Self::Body(PartialBody {
+                incoming,
+                keep: true,
+                ..
+            }) => Some(HalfRead {
+                received: incoming.body.size,
+                expected: incoming.size as usize,
+            }),
+            _ => None,
         }
     }
 

@@ -111,14 +111,6 @@ impl Frontend for Session {
         self.block_if_alarmed();
     }
 
-    fn is_blocked_within_message(&self) -> bool {
-        self.is_blocked_within_body()
-    }
-
-    fn allow_finishing_message(&mut self, is_allowed: bool) {
-        self.may_finish_body = is_allowed;
-    }
-
     fn set_blocked(&mut self, reason: Option<&str>) {
         Session::set_blocked(self, reason);
     }

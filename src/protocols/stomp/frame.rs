@@ -60,7 +60,7 @@ pub struct StompParser {
     /// Whether the frame's headers have ended.
     is_in_body: bool,
     /// The `content-length` of a SEND whose headers have ended.
-    body_bytes: Option<usize>,
+    pub(crate) body_bytes: Option<usize>,
     /// The bytes of the frame that have been taken from the input, and those in the input that have been searched.
     taken: usize,
     searched: usize,

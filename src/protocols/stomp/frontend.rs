@@ -142,15 +142,7 @@ impl Frontend for StompSession {
     }
 
     fn set_blocked(&mut self, reason: Option<&str>) {
-        self.io.hold.set_blocked(reason.is_some());
-    }
-
-    fn is_blocked_within_message(&self) -> bool {
-        self.io.hold.is_within_message()
-    }
-
-    fn allow_finishing_message(&mut self, is_allowed: bool) {
-        self.io.hold.set_turn(is_allowed);
+        self.io.hold.is_blocked = reason.is_some();
     }
 
     fn shut_down(&mut self, BrokerError { text: reason, .. }: &BrokerError) {
@@ -162,7 +154,7 @@ impl Frontend for StompSession {
 
     fn is_blocked(&self) -> bool {
         self.io.hold.stops_reading()
-            || (self.io.hold.holds_publishes()
+            || (self.io.hold.is_blocked
                 && self
                     .steps
                     .waiting()

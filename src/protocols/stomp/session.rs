@@ -16,7 +16,7 @@ use leveret_base::{ChannelId, ConsumerId};
 use leveret_client::{ChannelRequest, Credentials, Lease};
 use leveret_core::{ConnectionInfo, LoginError};
 use leveret_transport::{
-    CloseCode, LoginFailure, ProtocolSession, RequestQueue, SessionIo, SessionLogin,
+    CloseCode, HalfRead, LoginFailure, ProtocolSession, RequestQueue, SessionIo, SessionLogin,
     SessionPublish, SessionRequest,
 };
 
@@ -386,12 +386,17 @@ impl ProtocolSession for StompSession {
         &mut self.io
     }
 
+    fn half_read(&mut self, input: &[u8]) -> HalfRead {
+        let (received, expected) = (input.len(), self.parser.body_bytes.unwrap_or(0));
+        HalfRead { received, expected }
+    }
+
     fn poll_request(&mut self, input: &mut BytesMut) -> Option<SessionRequest<!>> {
         (self.io.needs_input, self.io.is_settled) = (false, false);
         while self.io.closed.is_none() {
             let must_wait = |step: &SessionStep| match step {
                 SessionStep::Disconnect => self.unconfirmed > 0,
-                _ => self.io.hold.holds_publishes() && step.publishes(),
+                _ => self.io.hold.is_blocked && step.publishes(),
             };
             if let Some(step) = self.steps.next_unless(must_wait) {
                 match self.run_step(step) {

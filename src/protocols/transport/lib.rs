@@ -18,6 +18,7 @@ mod websocket;
 pub use budget::WorkBudget;
 pub use connection::run_session;
 pub use large_bodies::LargeBodies;
+pub use leveret_core::HalfRead;
 pub use listener::{ConnectionHandler, IncomingConnection, ListenerOptions, accept};
 pub use output::SessionOutput;
 pub use publish_hold::PublishHold;

@@ -4,7 +4,7 @@ use bytes::BytesMut;
 
 use leveret_base::{BrokerError, ChannelId, Millis};
 use leveret_client::{ChannelRequest, Credentials, Frontend, SourceSequence};
-use leveret_core::{AppendToRun, ConnectionInfo, LoginError, Principal, Publication};
+use leveret_core::{AppendToRun, ConnectionInfo, HalfRead, LoginError, Principal, Publication};
 
 use crate::connection::log_session_close;
 use crate::{CloseCode, SessionOutput, SessionTimers, TimerEvent, WorkBudget};
@@ -186,6 +186,9 @@ pub trait ProtocolSession: Frontend + Sized + 'static {
     fn held_bytes(&self) -> usize {
         0
     }
+
+    /// Returns the sizes of the incomplete messages in `input` and in the session. The loop asks whenever the session needs more input.
+    fn half_read(&mut self, input: &[u8]) -> HalfRead;
 
     /// Sends a heartbeat.
     fn send_heartbeat(&mut self) {}

@@ -15,6 +15,7 @@ use leveret_topology::Principal;
 use crate::connection::Connection;
 use crate::node::Broker;
 use crate::node::access::clients::{AcceptedConnection, ConnectionInfo, Endpoints};
+use crate::node::limits::half_read::{HalfRead, UNRESERVED_BYTES};
 use crate::publish::admission::{MessageOrigin, admit};
 use crate::publish::message::Publication;
 use crate::publish::publish_run::AppendToRun;
@@ -319,6 +320,14 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.core().is_backpressured()
     }
 
+    /// Reports the incomplete messages of a front end that needs more input. Returns whether the node has memory for the rest. If not,
+    /// [`Self::ready`] completes when it has.
+    #[inline]
+    pub fn reserve_input(&mut self, input: HalfRead) -> bool {
+        (input.received < UNRESERVED_BYTES && self.connection.half_read.is_none())
+            || self.core().reserve_input(input)
+    }
+
     /// Returns whether the front end may publish: there is no back-pressure, and no alarm or operator blocks it.
     pub fn can_publish(&mut self) -> bool {
         !self.is_backpressured() && !self.connection.gate.is_blocked()
@@ -365,9 +374,6 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     #[inline]
     pub fn record_read(&mut self, bytes: usize) {
         self.core().apply_alarms();
-        if let Some(request) = &mut self.connection.turn_request {
-            request.read_bytes += bytes;
-        }
         let tally = &mut self.connection.io.context.tally;
         tally.bytes_in += bytes as u64;
         tally.reads += 1;

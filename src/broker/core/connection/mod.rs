@@ -40,7 +40,7 @@ use crate::consume::Receivers;
 use crate::node::Broker;
 use crate::node::access::clients::{ChannelView, ConnectionCommand, ConnectionDetails, Endpoints};
 use crate::node::caller::Caller;
-use crate::node::limits::reading_turn::{TurnRequest, TurnUse};
+use crate::node::limits::half_read::{HalfRead, HalfReadTicket, UNRESERVED_BYTES};
 use crate::node::lost_queues::EXCLUSIVE_QUEUE_LOST;
 use crate::publish::context::ClientContext;
 use crate::work::{ClientIo, PendingWork, Posted, RequestTasks, Work};
@@ -71,8 +71,8 @@ pub(crate) struct Connection<F: ?Sized = dyn Frontend> {
     events: Vec<Event>,
     /// The exclusive queues that it has declared.
     exclusive: HashSet<QueueId>,
-    /// Its request for the turn to finish a half-read message.
-    turn_request: Option<Box<TurnRequest>>,
+    /// The room for its half-read messages, if they are large.
+    half_read: Option<Box<HalfReadTicket>>,
     /// Whether its resources have all been released.
     cleaned_up: bool,
     io: ClientIo<F>,
@@ -98,7 +98,7 @@ impl<F> Connection<F> {
             signals: NodeSignals::new(node.alarm.clone(), stopping, waker.clone()),
             events: Vec::new(),
             exclusive: HashSet::default(),
-            turn_request: None,
+            half_read: None,
             cleaned_up: false,
             io: ClientIo {
                 node: Arc::clone(node),
@@ -129,9 +129,6 @@ impl Connection {
 
     /// Sends the connection's commands to their broker sets.
     fn flush(&mut self) {
-        if self.gate.is_blocked() || self.turn_request.is_some() {
-            self.ask_for_reading_turn();
-        }
         self.io.context.flush_commands();
         if self.suspension.is_some() {
             return;
@@ -248,7 +245,7 @@ impl Connection {
             self.receivers.consumers.deadline(),
             self.io.context.routes.valid_until,
             self.authorization.deadline(),
-            self.turn_request.as_ref().map(|request| request.asks_at),
+            self.half_read.as_ref().map(|ticket| ticket.check_at),
         ];
         if let Some(at) = deadlines.into_iter().flatten().min() {
             self.signals.arm(at);
@@ -316,10 +313,14 @@ impl Connection {
     }
 
     fn handle_deadlines(&mut self, now: Instant) {
-        if self.turn_request.is_some() {
-            self.ask_for_reading_turn();
-        }
         let io = &mut self.io;
+        if let Some(ticket) = self.half_read.as_mut().filter(|one| one.check_at <= now) {
+            let has_alarm = io.node.alarm.borrow().reason().is_some();
+            if let Some(reason) = ticket.check(has_alarm, now) {
+                self.half_read = None;
+                io.frontend.shut_down(&BrokerError::forced(reason));
+            }
+        }
         self.receivers.consumers.on_deadline(io, now);
         if io.context.routes.valid_until.is_some_and(|at| at <= now) {
             io.context.routes.clear();
@@ -354,34 +355,16 @@ impl Connection {
             .set_blocked(self.gate.update_blocked(held.as_deref(), alarm));
     }
 
-    /// Lets the front end finish a half-read message during a memory alarm, when it has the turn.
-    fn ask_for_reading_turn(&mut self) {
-        let (node, id, now) = (
-            &self.io.node,
-            Arc::as_ptr(&self.io.context.mailbox).addr(),
-            Instant::now(),
-        );
-        let alarm = *node.alarm.borrow();
-        let wants_turn =
-            alarm.memory && !alarm.disk && self.io.frontend.is_blocked_within_message();
-        if !wants_turn && self.turn_request.take().is_some() {
-            node.memory.reading_turn.end(id);
+    /// See [`crate::ClientHandle::reserve_input`].
+    fn reserve_input(&mut self, input: HalfRead) -> bool {
+        self.half_read.take_if(|ticket| ticket.has_ended(input));
+        if input.received < UNRESERVED_BYTES {
+            return true;
         }
-        let has_turn = wants_turn && node.memory.reading_turn.ask(id, now);
-        self.io.frontend.allow_finishing_message(has_turn);
-        if !wants_turn {
-            return;
-        }
-        let request = (self.turn_request).get_or_insert_with(|| Box::new(TurnRequest::new(now)));
-        match request.judge(has_turn && !self.gate.is_backpressured(), now) {
-            TurnUse::ReadsOrWaits => {}
-            TurnUse::Unused => node.memory.reading_turn.end(id),
-            TurnUse::Stalled => {
-                node.memory.reading_turn.end(id);
-                let reason = "a half-sent message made no progress during a memory alarm";
-                self.io.frontend.shut_down(&BrokerError::forced(reason));
-            }
-        }
+        let (node, waker) = (&self.io.node, self.signals.waker());
+        let enter = || Box::new(node.alarms.half_read.enter(Instant::now()));
+        let bytes_max = node.access.load().max_message_size as usize;
+        (self.half_read.get_or_insert_with(enter)).reserve(input, bytes_max, waker)
     }
 
     fn details(&self) -> ConnectionDetails {

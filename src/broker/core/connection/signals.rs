@@ -57,6 +57,10 @@ impl NodeSignals {
         self.stopping.is_none()
     }
 
+    pub fn waker(&self) -> &Waker {
+        &self.waker
+    }
+
     pub fn command_sender(&self) -> InboxSender<ConnectionCommand> {
         self.commands.sender()
     }

@@ -45,7 +45,6 @@ use crate::api::{Api, ApiResponse, Context, HandlerResult, leads};
 use leveret_api_types::doctor::{DoctorReport, OutageSummary};
 use leveret_base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
 use leveret_control::peer::control::{PeerRequest, PeerResponse};
-use leveret_core::alarm;
 use leveret_pubsub::push::FailingSubscription;
 use leveret_shovel::ShovelState;
 use leveret_topology::QueueKind;
@@ -278,7 +277,7 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
 }
 
 async fn collect_node_facts(api: &Api, threshold: Duration) -> NodeFacts {
-    let usage = alarm::measure(&api.limits.data_dir);
+    let usage = api.node.alarms.counted_usage(&api.limits);
     NodeFacts {
         node: api.names.node.clone(),
         data_dir: api.limits.data_dir.display().to_string(),

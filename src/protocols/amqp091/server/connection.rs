@@ -5,7 +5,9 @@ use bytes::BytesMut;
 use leveret_amqp::encode;
 use leveret_base::{BrokerError, ErrorCode};
 use leveret_core::{ConnectionInfo, Principal};
-use leveret_transport::{LoginFailure, ProtocolSession, SessionIo, SessionRequest, SocketEnd};
+use leveret_transport::{
+    HalfRead, LoginFailure, ProtocolSession, SessionIo, SessionRequest, SocketEnd,
+};
 
 use crate::{ConnectionAnswer, Request, Session};
 
@@ -59,6 +61,13 @@ impl ProtocolSession for Session {
             Request::UpdateSecret { secret } => SessionRequest::Renew(secret),
             Request::CloseConnection => SessionRequest::Release,
         })
+    }
+
+    #[inline]
+    fn half_read(&mut self, input: &[u8]) -> HalfRead {
+        let mut all = self.partial_bodies();
+        all.received += input.len();
+        all
     }
 
     fn authenticated(&mut self, user: Option<&Principal>) {

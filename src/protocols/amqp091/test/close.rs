@@ -317,51 +317,25 @@ fn the_alarm_stops_only_connections_that_publish() {
 }
 
 #[test]
-fn a_blocked_connection_finishes_its_message_when_allowed_and_begins_no_other() {
-    let mut peer = Peer::with_channel();
-    peer.bytes(
-        &[
-            publish_frame(1, "", "q", false),
-            header_frame(1, 3, &[0, 0]),
-        ]
-        .concat(),
-    );
-    peer.session.set_blocked(Some("low on memory"));
-    peer.bytes(&[raw(3, 1, b"a"), raw(3, 1, b"bc"), publish(1, "q", "next")].concat());
-    peer.expect(&[], &["0 Blocked { reason: \"low on memory\" }"]);
-    assert!(peer.session.is_within_body && !peer.session.wants_input());
-    peer.session.may_finish_body = true;
-    peer.bytes(b"");
-    peer.expect(&["1 Publish"], &[]);
-    assert!(!peer.session.wants_input());
-}
-
-#[test]
-fn a_body_that_stalled_before_an_alarm_is_reported_until_the_close() {
-    use leveret_client::Frontend;
-    let mut peer = Peer::with_channel();
-    let publish = publish_frame(1, "", "q", false);
-    peer.bytes(&[publish, header_frame(1, 3, &[0, 0]), raw(3, 1, b"a")].concat());
-    assert!(!peer.session.is_blocked_within_message());
-    Session::set_blocked(&mut peer.session, Some("low on memory"));
-    assert!(peer.session.is_blocked_within_message());
-    peer.session.shutdown("stalled");
-    assert!(!peer.session.is_blocked_within_message());
-}
-
-#[test]
-fn a_large_body_is_finished_in_an_alarm_although_another_channel_interrupts_it() {
+fn half_read_bodies_of_all_channels_are_reported_until_they_end() {
     let mut peer = Peer::with_channel();
     peer.open_channel(2);
-    let part = raw(3, 1, &[0; 4000]);
-    let header = header_frame(1, 301 * 4000, &[0, 0]);
-    peer.bytes(&[publish_frame(1, "", "q", false), header, part.repeat(300)].concat());
-    peer.session.set_blocked(Some("low on memory"));
-    peer.session.may_finish_body = true;
-    peer.bytes(&[publish(2, "q", "between"), part, publish(2, "q", "next")].concat());
-    peer.expect(
-        &["2 Publish", "1 Publish"],
-        &["0 Blocked { reason: \"low on memory\" }"],
-    );
-    assert!(!peer.session.wants_input());
+    let mut sizes_after = |frames: &[Vec<u8>]| {
+        peer.bytes(&frames.concat());
+        let all = peer.session.partial_bodies();
+        (all.received, all.expected)
+    };
+    let begin = |channel, size| {
+        let publish = publish_frame(channel, "", "q", false);
+        [
+            publish,
+            header_frame(channel, size, &[0, 0]),
+            raw(3, channel, b"a"),
+        ]
+    };
+    assert_eq!(sizes_after(&begin(1, 3)), (1, 3));
+    assert_eq!(sizes_after(&begin(2, 50)), (2, 53));
+    assert_eq!(sizes_after(&[raw(3, 1, b"bc")]), (1, 50));
+    peer.session.shutdown("stalled");
+    assert_eq!(peer.session.partial_bodies().received, 0);
 }

@@ -330,17 +330,6 @@ impl Frontend for Amqp10Connection {
         self.touched = self.sessions.keys().copied().collect();
     }
 
-    fn is_blocked_within_message(&self) -> bool {
-        self.is_blocked && self.sessions.values().any(LinkSession::is_within_message)
-    }
-
-    fn allow_finishing_message(&mut self, is_allowed: bool) {
-        if std::mem::replace(&mut self.may_finish_message, is_allowed) != is_allowed {
-            self.touched = self.sessions.keys().copied().collect();
-            self.pass_on_changes();
-        }
-    }
-
     fn shut_down(
         &mut self,
         BrokerError {

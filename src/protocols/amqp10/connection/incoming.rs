@@ -186,7 +186,7 @@ impl IncomingLink {
         self.settle_mode >= 2 || is_settled == (self.settle_mode == 1)
     }
 
-    fn partial_bytes(&self) -> u64 {
+    pub fn partial_bytes(&self) -> u64 {
         self.partial
             .as_ref()
             .map_or(0, |(_, bytes)| bytes.len() as u64)
@@ -326,6 +326,8 @@ impl Amqp10Connection {
             required(transfer, TransferField::Handle, "handle")?,
             self.peer.message_bytes_max,
         );
+        let has_more = transfer.field(TransferField::More).is_true();
+        self.may_have_partial_messages |= has_more;
         let Some((session, _)) = self.open_session(number) else {
             return Ok(());
         };
@@ -336,16 +338,7 @@ impl Amqp10Connection {
             ));
         }
         session.count_incoming_transfer();
-        let partial = |link: &LinkEnd| {
-            if let LinkEnd::Incoming(link) = link {
-                link.partial_bytes()
-            } else {
-                0
-            }
-        };
-        if transfer.field(TransferField::More).is_true()
-            && session.links.values().map(partial).sum::<u64>() > PARTIAL_MESSAGES_MAX * bytes_max
-        {
+        if has_more && session.partial_bytes() > PARTIAL_MESSAGES_MAX * bytes_max {
             return Err(error(
                 "resource-limit-exceeded",
                 "the session has too many incomplete messages",

@@ -15,7 +15,7 @@ impl LinkSession {
     ///
     /// Transacted consumers must still commit then. A session with a coordinator therefore keeps its window, and its publishers lose
     /// their credit instead.
-    pub fn renew_credit(&mut self, io: &mut SessionIo, is_blocked: bool, may_finish_message: bool) {
+    pub fn renew_credit(&mut self, io: &mut SessionIo, is_blocked: bool) {
         let is_coordinator = |link: &LinkEnd| matches!(link, LinkEnd::Incoming(link) if matches!(link.target, LinkTarget::Coordinator));
         let pauses_links = is_blocked && self.links.values().any(is_coordinator);
         let shuts_window = is_blocked && !pauses_links;
@@ -25,8 +25,7 @@ impl LinkSession {
             self.renew_link_credit(io, true);
         }
         let has_changed = std::mem::replace(&mut self.is_window_shut, shuts_window) != shuts_window;
-        self.finishes_message = may_finish_message && shuts_window && self.is_within_message();
-        if !self.is_ending && (has_changed || is_low || self.finishes_message) {
+        if !self.is_ending && (has_changed || is_low) {
             if !shuts_window {
                 self.incoming_window = INCOMING_WINDOW;
             }
@@ -37,10 +36,13 @@ impl LinkSession {
         }
     }
 
-    pub fn is_within_message(&self) -> bool {
-        let is_partial =
-            |link: &LinkEnd| matches!(link, LinkEnd::Incoming(link) if link.partial.is_some());
-        self.links.values().any(is_partial)
+    /// Returns the size of what has arrived of its incomplete messages.
+    pub fn partial_bytes(&self) -> u64 {
+        let of_link = |link: &LinkEnd| match link {
+            LinkEnd::Incoming(link) => link.partial_bytes(),
+            _ => 0,
+        };
+        self.links.values().map(of_link).sum()
     }
 
     fn renew_link_credit(&mut self, io: &mut SessionIo, pauses: bool) {

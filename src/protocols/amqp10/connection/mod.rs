@@ -25,7 +25,9 @@ use bytes::BytesMut;
 use leveret_base::{BrokerError, ChannelId, ConsumerId, HashMap};
 use leveret_client::{ChannelRequest, Settlement};
 use leveret_core::AppendToRun;
-use leveret_transport::{CloseCode, LoginFailure, ProtocolSession, SessionIo, SessionRequest};
+use leveret_transport::{
+    CloseCode, HalfRead, LoginFailure, ProtocolSession, SessionIo, SessionRequest,
+};
 
 use self::handshake::HandshakePhase;
 use self::jobs::{Job, JobEnd, JobStep};
@@ -69,7 +71,8 @@ pub struct Amqp10Connection {
     transactions: BTreeMap<u64, OpenTransaction>,
     last_transaction: u64,
     is_blocked: bool,
-    may_finish_message: bool,
+    /// Whether a link may have an incomplete message. This saves a search of all links for each read.
+    may_have_partial_messages: bool,
     encoder: MessageEncoder,
     /// The session of the last publish.
     last_publisher: u16,
@@ -166,7 +169,7 @@ impl Amqp10Connection {
             self.commit_dispositions(number);
             if let Some(session) = self.sessions.get_mut(&number) {
                 session.send_outcomes(&mut self.io);
-                session.renew_credit(&mut self.io, self.is_blocked, self.may_finish_message);
+                session.renew_credit(&mut self.io, self.is_blocked);
                 session.request_credit(&mut self.requests);
             }
         }
@@ -192,6 +195,16 @@ impl ProtocolSession for Amqp10Connection {
 
     fn held_bytes(&self) -> usize {
         self.sessions.values().map(LinkSession::held_bytes).sum()
+    }
+
+    fn half_read(&mut self, input: &[u8]) -> HalfRead {
+        let mut held = 0;
+        if self.may_have_partial_messages {
+            held = self.sessions.values().map(LinkSession::partial_bytes).sum();
+            self.may_have_partial_messages = held > 0;
+        }
+        let (received, expected) = (held as usize + input.len(), 0);
+        HalfRead { received, expected }
     }
 
     fn poll_request(&mut self, input: &mut BytesMut) -> Option<Amqp10Request> {

@@ -59,8 +59,6 @@ pub(super) struct LinkSession {
     /// The frames that the client may still send. While publishers are blocked, the broker announces 0 but accepts them.
     pub incoming_window: u32,
     pub is_window_shut: bool,
-    /// Whether the shut window admits one more frame at a time, to finish a half-read message.
-    pub finishes_message: bool,
     /// Whether one of its consumers has ever timed out.
     pub has_timed_out: bool,
     pub next_outgoing_id: u32,
@@ -92,7 +90,7 @@ pub(super) struct LinkSession {
 impl LinkSession {
     pub fn send_flow(&self, io: &mut SessionIo, link_fields: Vec<Value>) {
         let window = if self.is_window_shut {
-            self.incoming_window.min(self.finishes_message.into())
+            0
         } else {
             self.incoming_window
         };

@@ -189,6 +189,12 @@ pub fn decode_packet(
     }
 }
 
+/// Returns the remaining length of the packet that `input` begins with, or 0 if that has not arrived.
+pub(crate) fn announced_length(input: &[u8]) -> usize {
+    let length = input.get(1..).and_then(|rest| variable_integer(rest).ok()?);
+    length.map_or(0, |(length, _)| length as usize)
+}
+
 fn later_packet(
     mut first: u8,
     reader: &mut PacketReader,

@@ -8,6 +8,7 @@ mod test;
 
 use bytes::Bytes;
 
+pub(crate) use self::decode::announced_length;
 pub use self::decode::decode_packet;
 pub use self::properties::PacketProperties;
 pub(crate) use self::properties::property;

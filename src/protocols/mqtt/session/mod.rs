@@ -23,7 +23,8 @@ use leveret_base::{BrokerError, ChannelId, ConsumerId, ErrorCause, ErrorCode, Li
 use leveret_client::{ChannelRequest, Settlement};
 use leveret_core::mqtt::MqttDisconnect;
 use leveret_transport::{
-    CloseCode, LoginFailure, ProtocolSession, RequestQueue, SessionIo, SessionLogin, SessionRequest,
+    CloseCode, HalfRead, LoginFailure, ProtocolSession, RequestQueue, SessionIo, SessionLogin,
+    SessionRequest,
 };
 
 pub use self::connect::MqttPeer;
@@ -34,7 +35,8 @@ use self::takeover::Departure;
 pub(crate) use self::takeover::LEAVE_TIME_MAX;
 use crate::MqttSettings;
 use crate::codec::{
-    AckKind, ClientPacket, MqttVersion, SubscriptionOptions, decode_packet, encode, reason,
+    AckKind, ClientPacket, MqttVersion, SubscriptionOptions, announced_length, decode_packet,
+    encode, reason,
 };
 use crate::flows::Qos2Flows;
 use crate::subscription::SessionQueue;
@@ -48,8 +50,6 @@ const COMMITS: ChannelId = ChannelId(1);
 /// No more packets are parsed while this many steps, bytes of messages or unanswered publishes are waiting.
 const STEPS_MAX: Limit<usize> = Limit::new(256, 2);
 const STEP_BYTES_MAX: usize = 1024 * 1024;
-/// The limit during a block, which the messages of many connections would otherwise keep up. Pings behind less are answered.
-const BLOCKED_STEP_BYTES_MAX: usize = 64 * 1024;
 const UNANSWERED_MAX: Limit<usize> = Limit::new(4096, 1);
 
 /// The reason that [`leveret_client::Frontend::shut_down`] gets when another connection has taken the session.
@@ -341,7 +341,7 @@ impl MqttSession {
         }
         self.steps.next_unless(|step| match step {
             MqttStep::Publish(publish) => {
-                self.io.hold.holds_publishes()
+                self.io.hold.is_blocked
                     || publish.must_be_retained()
                     || publish.needs_saves > self.saves.stored
             }
@@ -361,7 +361,8 @@ impl MqttSession {
     fn may_parse(&self) -> bool {
         let has_room = self.steps.waiting().len() < STEPS_MAX.get()
             && self.step_bytes < STEP_BYTES_MAX
-            && (self.step_bytes < BLOCKED_STEP_BYTES_MAX || !self.io.hold.holds_publishes())
+            // Many blocked connections must not keep a memory alarm up. Pings behind less are answered.
+            && (self.step_bytes < leveret_core::UNRESERVED_BYTES || !self.io.hold.is_blocked)
             && self.gated.len() < UNANSWERED_MAX.get();
         let is_ending = matches!(self.steps.waiting().back(), Some(MqttStep::Disconnect(..)));
         (self.is_accepted || self.version.is_none())
@@ -422,6 +423,11 @@ impl ProtocolSession for MqttSession {
 
     fn io(&mut self) -> &mut SessionIo {
         &mut self.io
+    }
+
+    fn half_read(&mut self, input: &[u8]) -> HalfRead {
+        let (received, expected) = (input.len(), announced_length(input));
+        HalfRead { received, expected }
     }
 
     fn poll_request(&mut self, input: &mut BytesMut) -> Option<MqttRequest> {

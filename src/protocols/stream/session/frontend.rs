@@ -123,15 +123,7 @@ impl Frontend for StreamSession {
     }
 
     fn set_blocked(&mut self, reason: Option<&str>) {
-        self.io.hold.set_blocked(reason.is_some());
-    }
-
-    fn is_blocked_within_message(&self) -> bool {
-        self.io.hold.is_within_message()
-    }
-
-    fn allow_finishing_message(&mut self, is_allowed: bool) {
-        self.io.hold.set_turn(is_allowed);
+        self.io.hold.is_blocked = reason.is_some();
     }
 
     /// Like RabbitMQ, it sends no Close, on which the JavaScript client throws an uncaught exception.
@@ -141,8 +133,7 @@ impl Frontend for StreamSession {
     }
 
     fn is_blocked(&self) -> bool {
-        self.io.hold.stops_reading()
-            || (self.io.hold.holds_publishes() && self.publishing.is_some())
+        self.io.hold.stops_reading() || (self.io.hold.is_blocked && self.publishing.is_some())
     }
 
     fn publishes_to_queues(&self) -> bool {

@@ -18,7 +18,7 @@ use leveret_client::{ChannelRequest, Settlement};
 use leveret_core::{StreamErrorCounters, StreamView};
 use leveret_topology::QueueRecord;
 use leveret_transport::{
-    CloseCode, LoginFailure, ProtocolSession, RequestQueue, SessionIo, SessionRequest,
+    CloseCode, HalfRead, LoginFailure, ProtocolSession, RequestQueue, SessionIo, SessionRequest,
 };
 
 use self::consume::StreamSubscription;
@@ -317,6 +317,14 @@ impl ProtocolSession for StreamSession {
 
     fn io(&mut self) -> &mut SessionIo {
         &mut self.io
+    }
+
+    fn half_read(&mut self, input: &[u8]) -> HalfRead {
+        let size = input
+            .first_chunk()
+            .map_or(0, |size| u32::from_be_bytes(*size));
+        let (received, expected) = (input.len(), size as usize);
+        HalfRead { received, expected }
     }
 
     fn poll_request(&mut self, input: &mut BytesMut) -> Option<BrokerRequest> {

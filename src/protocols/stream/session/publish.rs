@@ -174,7 +174,7 @@ impl StreamSession {
 
     pub(super) fn may_publish(&self) -> bool {
         let is_checking = |frame: &PublishFrame| frame.permission == FramePermission::Checking;
-        !self.io.hold.holds_publishes()
+        !self.io.hold.is_blocked
             && self.unconfirmed.has_room()
             && !self.publishing.as_ref().is_some_and(is_checking)
     }
@@ -287,7 +287,7 @@ impl StreamSession {
         let Some(frame) = self
             .publishing
             .as_mut()
-            .filter(|_| !self.io.hold.holds_publishes())
+            .filter(|_| !self.io.hold.is_blocked)
         else {
             return;
         };

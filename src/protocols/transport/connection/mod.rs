@@ -40,6 +40,8 @@ use crate::{
 
 /// Reading and parsing stop above this much unsent output.
 const OUTPUT_HIGH: usize = 1024 * 1024;
+/// The input behind a frame of this size is copied. It would otherwise keep the frame's buffer allocated.
+const HUGE_FRAME_BYTES: usize = 1024 * 1024;
 /// A publisher counts as sending small writes if a read returns fewer bytes than this while it has more than this many unapplied publishes.
 const SMALL_READ_BYTES: usize = 8 * 1024;
 const SMALL_READ_PUBLISHES: u64 = 16;
@@ -239,6 +241,11 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             self.session().is_blocked(),
         );
         let abandonable_at = self.client.abandonable_at(is_waiting);
+        // A complete message that waits in the session keeps its room.
+        let lacks_memory = !is_waiting && {
+            let half_read = self.client.frontend().half_read(&self.input);
+            !self.client.reserve_input(half_read)
+        };
         let io = self.client.frontend().io();
         let has_output =
             !self.is_unwritable && (io.output.unsent_bytes() > 0 || wire.has_pending_output());
@@ -246,7 +253,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
         let has_ended = (self.is_closing && (!has_output || io.socket_end == SocketEnd::Reset))
             || (self.is_lost && io.needs_input && io.is_settled && !is_paused)
             || (self.is_unwritable && is_blocked);
-        let is_held = is_paused || is_backpressured || io.hold.stops_reading();
+        let is_held = is_paused || is_backpressured || lacks_memory || io.hold.stops_reading();
         let is_listening = io.needs_input && !(is_held || self.is_lost || self.is_closing);
         (!has_ended).then_some(Interests {
             is_listening,
@@ -438,26 +445,19 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
         }
         let io = self.client.frontend().io();
         if io.needs_input {
-            io.hold.note_partial_frame(&mut self.input);
+            let before = std::mem::replace(&mut io.hold.partial_bytes, self.input.len());
+            if before >= HUGE_FRAME_BYTES && self.input.len() < before {
+                self.input = BytesMut::from(&self.input[..]);
+            }
         }
         started
     }
 
     /// Returns the number of bytes that it has read.
     fn read(&mut self, wire: &mut Wire) -> usize {
-        let is_finishing = self.client.frontend().io().hold.is_within_message();
         let upgrade = self.websocket.as_mut();
         let buffer = upgrade.map_or(&mut self.input, |upgrade| &mut upgrade.decoder.received);
-        let read = if is_finishing {
-            // The large buffer has room for megabytes of the next message, which would stay in memory.
-            let mut part = BytesMut::new();
-            self.traffic
-                .read(wire, &mut part)
-                .inspect(|_| buffer.extend_from_slice(&part))
-        } else {
-            self.traffic.read(wire, buffer)
-        };
-        match read {
+        match self.traffic.read(wire, buffer) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Ok(0) => self.lose(),
             Err(error) => {

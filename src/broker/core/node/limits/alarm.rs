@@ -21,6 +21,7 @@ use leveret_control::{Cluster, NodeResources};
 use leveret_log::DiskReserve;
 use leveret_runtime::Supervisor;
 
+use crate::node::limits::half_read::HalfReadAllowance;
 use crate::node::limits::resources::{CpuMeter, disk_free, disk_used};
 
 pub use crate::node::limits::alarm_scope::follow_cluster;
@@ -81,6 +82,7 @@ pub struct Alarms {
     resources: watch::Sender<NodeResources>,
     /// Also serialises measurements, so that each uses the limits in effect at that moment.
     cpu: Mutex<CpuMeter>,
+    pub(crate) half_read: Arc<HalfReadAllowance>,
 }
 
 impl Alarms {
@@ -102,13 +104,22 @@ impl Alarms {
         self.raised.lock().1.clone()
     }
 
+    /// Measures the resources as the alarms count them, which is without half-read messages.
+    #[must_use]
+    pub fn counted_usage(&self, limits: &AlarmLimits) -> ResourceUsage {
+        let exempt = self.half_read.follow_limit(limits.memory_bytes());
+        let mut usage = measure(&limits.data_dir);
+        usage.memory_bytes = usage.memory_bytes.saturating_sub(exempt);
+        usage
+    }
+
     /// Measures this node's resources and updates its alarms.
     pub fn measure(&self, limits: &AlarmLimits) {
         let mut cpu = self.cpu.lock();
         if let Some(reserve) = &limits.reserve {
             reserve.refill(limits.disk_free_bytes());
         }
-        let usage = measure(&limits.data_dir);
+        let usage = self.counted_usage(limits);
         let (before, now) = (self.own(), alarm_for(usage, limits));
         let disk_free = limits.disk_headroom(usage.disk_free_bytes).unwrap_or(0);
         self.set_own(NodeResources {

@@ -149,8 +149,6 @@ pub struct MemoryBudget {
     pub overflow: Arc<MemoryShare>,
     /// The place for output that [`Self::waiting`] has no room for.
     pub output_files: OnceLock<OutputFiles>,
-    /// Lets one connection at a time finish its message during a memory alarm.
-    pub(crate) reading_turn: super::reading_turn::ReadingTurn,
 }
 
 impl MemoryBudget {
