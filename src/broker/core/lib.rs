@@ -38,8 +38,8 @@ pub use direct::send::{LONG_CONFIRM_TIMEOUT, PendingPublishes};
 pub use direct::{DirectClient, FetchedMessage, PublishFailure};
 pub use forward::run as run_set_effects;
 pub use leveret_client::{Frontend, SettleOutcome};
-pub use leveret_control::LeaseStatus;
 pub use leveret_control::{DecryptedAccessKey, LeaderRounds, NextRound, RunnerAssignments};
+pub use leveret_control::{LeaseStatus, next_change};
 pub use leveret_queue::set::{KeyChange, ReachedLimit, Reply, mqtt};
 pub use leveret_queue::set::{
     Overflow, QueueDemand, QueueStats, ReadFrom, StreamQuery, StreamStart, StreamView,

@@ -1,15 +1,24 @@
-//! Paces the background work that only the topology's leader does. Such a task sleeps on every other node, and while nothing changes.
+//! Paces the background work that only a leader does. Such a task sleeps while nothing changes.
 //!
 //! A task runs at a fixed interval only while it waits for a deadline, or if it watches something that signals no change: a disk, a
 //! bucket, a peer's silence, or a difference between two state machines.
 
+use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::select;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::sets::Cluster;
 use leveret_raft::Leadership;
+
+/// Completes once the topology or [`Cluster::led_sets`] may have changed since this call. A task must call it before it reads them.
+pub fn next_change(cluster: &Cluster) -> impl Future<Output = ()> + use<> {
+    let mut topology = cluster.topology().changes();
+    let mut leaders = cluster.table().leader_changes.subscribe();
+    async move { _ = select(pin!(topology.changed()), pin!(leaders.changed())).await }
+}
 
 /// The event for which a task waits between two rounds. It also gets a round whenever this node becomes the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +31,7 @@ pub enum NextRound {
     After(Duration),
 }
 
-/// The rounds of one task.
+/// The rounds of one task that only the topology's leader runs.
 #[derive(Debug)]
 pub struct LeaderRounds {
     leadership: watch::Receiver<Leadership>,

@@ -48,7 +48,7 @@ pub async fn run(levels: Arc<FeatureLevels>) {
             }
         }
     };
-    // A replica can start to serve, or to lead, at any time.
+    // A pipe that reopens drops its commands without a signal, so this task polls.
     let raise_sets = async {
         loop {
             levels.raise_sets();

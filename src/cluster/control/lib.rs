@@ -58,7 +58,7 @@ pub use backup::uploads::RestoreUploads;
 pub use backup::{BACKUP_END, BackupWriter};
 pub use elections::format_sets;
 pub use health::ClusterHealth;
-pub use leading::{LeaderRounds, NextRound};
+pub use leading::{LeaderRounds, NextRound, next_change};
 pub use level::{FeatureLevels, LevelError};
 pub use leveret_replication::clock::LeaderClock;
 pub use leveret_replication::latency::Latency;

@@ -8,6 +8,7 @@ pub mod slots;
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
+use tokio::sync::watch;
 
 use leveret_base::{NodeId, SetId};
 use leveret_queue::set::Reply;
@@ -26,6 +27,8 @@ pub struct SetTable {
     hosted: IdList,
     /// The sets to which this node has a pipe, in ascending order.
     used: IdList,
+    /// Signals after a set has become hosted or has ceased to be, and after the leadership of a replica here has changed.
+    pub leader_changes: watch::Sender<()>,
 }
 
 /// A list that is read often and without a lock.
@@ -54,6 +57,7 @@ impl Default for SetTable {
             local: Slots::new(NodeId::MAX.0 as usize),
             hosted: IdList::default(),
             used: IdList::default(),
+            leader_changes: watch::Sender::new(()),
         }
     }
 }
@@ -89,11 +93,13 @@ impl SetTable {
                 list.push(set);
             }
         });
+        self.leader_changes.send_replace(());
     }
 
     /// Records that the set's state is no longer on this node.
     pub fn mark_not_hosted(&self, set: SetId) {
         self.hosted.change(|list| list.retain(|id| *id != set));
+        self.leader_changes.send_replace(());
     }
 
     /// Stops listing a set that no longer exists.

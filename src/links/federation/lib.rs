@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use leveret_core::Broker;
+use leveret_core::{Broker, next_change};
 use leveret_runtime::BoxedTask;
 
 pub use link::{LinkDefinition, LinkKey, LinkKind, POLICY_KEYS, defined_links, upstreams_of};
@@ -35,8 +35,6 @@ pub use upstream::{UPSTREAM_SETS, UPSTREAMS, Upstream, set_members};
 use status::LinkStatus;
 use worker::{LinkWorker, Order};
 
-/// The interval at which this node checks which broker sets it leads, while there are links.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The minimum time between two scans of the topology.
 const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
@@ -87,7 +85,8 @@ impl Federation {
     }
 
     fn reconcile(&self, defined: &BTreeMap<LinkKey, Arc<LinkDefinition>>) {
-        let owned = self.node.owned_sets();
+        let mut owned = self.node.cluster.led_sets();
+        owned.push(self.node.cluster.local());
         let mut links = self.links.lock();
         links.retain(|key, link| {
             match defined.get(key) {
@@ -142,20 +141,14 @@ impl Federation {
 pub fn run(federation: Arc<Federation>) -> BoxedTask {
     Box::pin(async move {
         let node = &federation.node;
-        let mut changes = node.topology().changes();
-        changes.mark_changed();
-        let mut defined = BTreeMap::new();
         loop {
+            let changed = next_change(&node.cluster);
+            federation.reconcile(&node.topology().read(defined_links));
             tokio::select! {
                 biased;
                 () = node.supervisor.stopping() => return,
-                Ok(()) = changes.changed() => {
-                    tokio::time::sleep(SCAN_INTERVAL_MIN).await;
-                    defined = node.topology().read(defined_links);
-                }
-                () = tokio::time::sleep(LEADER_CHECK_INTERVAL), if !defined.is_empty() => {}
+                () = changed => tokio::time::sleep(SCAN_INTERVAL_MIN).await,
             }
-            federation.reconcile(&defined);
         }
     })
 }

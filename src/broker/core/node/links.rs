@@ -1,4 +1,4 @@
-//! Support for federation links and migrations: the identity and the demand of a queue, and where to run.
+//! Support for federation links and migrations: the identity and the demand of a queue.
 
 use leveret_base::{QueueId, SetId};
 use leveret_queue::set::QueueDemand;
@@ -17,14 +17,6 @@ impl Broker {
             .topology()
             .read(|topology| topology.members().cluster());
         u128::from(cluster.wrapping_add(set.0.into())) << 64 | u128::from(queue.0)
-    }
-
-    /// Returns the broker sets that this node leads, and its local set.
-    #[must_use]
-    pub fn owned_sets(&self) -> Vec<SetId> {
-        let mut sets = self.led_sets();
-        sets.push(self.cluster.local());
-        sets
     }
 
     /// Returns the demand of a queue's partition in `set`, or `None` if this node has no replica of it.

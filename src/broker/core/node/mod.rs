@@ -31,7 +31,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::sync::watch;
 
-use leveret_base::{BrokerError, ErrorCode, Feature, QueueId, SessionId, SetId};
+use leveret_base::{BrokerError, ErrorCode, Feature, QueueId, SessionId};
 use leveret_client::MessageInterceptors;
 use leveret_control::{Cluster, DecryptedAccessKey, SharedTopology};
 use leveret_net::tls::{NameFrom, TlsClientOptions};
@@ -284,12 +284,6 @@ impl Broker {
         }
         let text = "this node cannot confirm that its definitions are up to date. Try again.";
         Err(BrokerError::new(ErrorCode::ResourceError, text))
-    }
-
-    /// Returns the broker sets that this node leads.
-    #[must_use]
-    pub fn led_sets(&self) -> Vec<SetId> {
-        self.cluster.led_sets()
     }
 
     /// Returns a session ID that is unique in the cluster.

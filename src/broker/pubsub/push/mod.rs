@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::topics::{
@@ -45,7 +45,7 @@ use crate::topics::{
 use filter_threads::FilterThreads;
 use leveret_amqp::AMQPValue;
 use leveret_base::{Clock, WallClock};
-use leveret_core::Broker;
+use leveret_core::{Broker, LeaderRounds, NextRound, next_change};
 use leveret_net::http_client::HttpClient;
 use leveret_runtime::BoxedTask;
 use leveret_topology::{Topology, format_account};
@@ -66,8 +66,8 @@ use mail::Mailer;
 use plan::DeliveryPlan;
 use subscription_worker::SubscriptionWorker;
 
-/// The interval between checks for changes of leadership and of the topology.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The wait after a change of leadership or of the topology, in which a request that makes several changes usually finishes.
+const SETTLE_TIME: Duration = Duration::from_millis(250);
 /// The longest time for which a new subscription waits for the signing key.
 const SIGNING_KEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval for reconciling records with their resources: after a topology change, and otherwise.
@@ -185,7 +185,7 @@ impl PushService {
         &self,
         running: &BTreeMap<SubscriptionKey, RunningSubscription>,
     ) -> BTreeMap<SubscriptionKey, Option<RecordValues>> {
-        let led_sets = self.node.led_sets();
+        let led_sets = self.node.cluster.led_sets();
         self.node.topology().read(|topology| {
             let all = topology.parameter_table().parameters_of(SUBSCRIPTIONS);
             let own = all.filter_map(|((_, vhost, key), value)| {
@@ -306,34 +306,34 @@ impl PushService {
 ///
 /// The future is boxed, so that this crate compiles it at its own optimisation level.
 pub fn run(shared: Arc<PushService>) -> BoxedTask {
-    Box::pin(supervise_pushes(shared))
+    Box::pin(async move {
+        let (node, mut running) = (&shared.node, BTreeMap::new());
+        let serve = async {
+            loop {
+                let changed = next_change(&node.cluster);
+                shared.sync_subscriptions(&mut running);
+                changed.await;
+                sleep(SETTLE_TIME).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = node.supervisor.stopping() => {}
+            () = serve => {}
+            () = reconcile_as_leader(node) => {}
+        }
+    })
 }
 
-async fn supervise_pushes(shared: Arc<PushService>) {
-    let node = Arc::clone(&shared.node);
-    let changes = node.topology().changes();
-    let mut ticker = tokio::time::interval(POLL_INTERVAL);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut running, mut last_state) = (BTreeMap::new(), None);
-    let (mut reconciled_version, mut reconciled_at) = (0, Instant::now());
+async fn reconcile_as_leader(node: &Arc<Broker>) {
+    let mut rounds = LeaderRounds::new(&node.cluster, RECONCILE_INTERVAL_CHANGED);
+    let next = NextRound::OnChangeOr(RECONCILE_INTERVAL_IDLE);
+    sleep(RECONCILE_INTERVAL_CHANGED).await;
     loop {
-        tokio::select! {
-            _ = ticker.tick() => {}
-            () = node.supervisor.stopping() => return,
-        }
-        let version = *changes.borrow();
-        let state = Some((version, shared.node.led_sets()));
-        if state != last_state {
-            shared.sync_subscriptions(&mut running);
-            last_state = state;
-        }
-        let wait = match reconciled_version == version {
-            true => RECONCILE_INTERVAL_IDLE,
-            false => RECONCILE_INTERVAL_CHANGED,
-        };
-        if reconciled_at.elapsed() > wait && node.leads_topology() {
-            reconcile(&node).await;
-            (reconciled_version, reconciled_at) = (version, Instant::now());
+        rounds.wait_for(next).await;
+        sleep(SETTLE_TIME).await;
+        if node.leads_topology() {
+            reconcile(node).await;
         }
     }
 }

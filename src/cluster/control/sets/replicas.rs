@@ -111,6 +111,12 @@ async fn start_set(
     let started = Group::start(group_options, Arc::clone(&replica)).await;
     let group = started.map_err(|error| StartError::Replica { set, error })?;
     pages.bind(group.log());
+    let (mut leadership, signal) = (group.leadership(), cluster.table.leader_changes.clone());
+    cluster.supervisor.spawn_cancellable("leaders", async move {
+        while leadership.changed().await.is_ok() {
+            signal.send_replace(());
+        }
+    });
     let stamp = Arc::default();
     let handle = SetHandle::Replica {
         peers: cluster.peer_replicas(),

@@ -187,7 +187,7 @@ impl MqttServer {
             while let Some(Some(done)) = leader.running.next().now_or_never() {
                 shards.insert(leader.finish(done));
             }
-            let sets = self.broker.led_sets();
+            let sets = self.broker.cluster.led_sets();
             for shard in shards {
                 if let Some(set) = self
                     .broker

@@ -11,6 +11,7 @@ use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::leading::next_change;
 use crate::moves::{CHECK_INTERVAL, Mover};
 use crate::rules::{MoveError, STEP_TIMEOUT};
 use leveret_base::NodeId;
@@ -41,9 +42,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the node stops.
 pub(super) async fn run(mover: &Mover) {
-    let (cluster, mut changes) = (&mover.cluster, mover.cluster.topology().changes());
+    let cluster = &mover.cluster;
     let (mut busy, mut copies) = (BTreeSet::new(), FuturesUnordered::new());
     loop {
+        let changed = next_change(cluster);
         let mut waiting: Vec<QueueTransfer> = cluster
             .topology()
             .read(|topology| topology.transfers().all().collect());
@@ -64,8 +66,7 @@ pub(super) async fn run(mover: &Mover) {
         tokio::select! {
             biased;
             Some(set) = copies.next() => drop(busy.remove(&set)),
-            _ = changes.changed() => {}
-            () = sleep(CHECK_INTERVAL), if !waiting.is_empty() => {}
+            () = changed => {}
         }
     }
 }
