@@ -7,7 +7,8 @@ use std::time::Duration;
 pub struct Backoff {
     first: Duration,
     longest: Duration,
-    next: Duration,
+    /// The pause that [`Self::next_pause`] returns next.
+    pub next: Duration,
 }
 
 impl Backoff {

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use crate::outbox::Outbox;
 use leveret_raft::TransitProgress;
+use leveret_runtime::Backoff;
 
 /// After this long without progress, all batches in flight are resent. The timeout doubles while that does not help, because the broker set
 /// may have no quorum or be overloaded.
@@ -24,7 +25,7 @@ const SLOWEST_BYTES_PER_SECOND: usize = 128 << 10;
 /// The resend timer of one pipe.
 pub struct ResendTimer {
     applied: u64,
-    timeout: Duration,
+    timeout: Backoff,
     started: Instant,
     /// The next time to check for progress.
     pub(super) deadline: Instant,
@@ -37,7 +38,7 @@ impl ResendTimer {
     pub fn new(now: Instant, replica: Option<TransitProgress>) -> Self {
         Self {
             applied: 0,
-            timeout: RESEND_TIMEOUT,
+            timeout: Backoff::new(RESEND_TIMEOUT, RESEND_TIMEOUT_MAX),
             started: now,
             deadline: now + RESEND_TIMEOUT,
             replica,
@@ -48,8 +49,8 @@ impl ResendTimer {
     pub(super) fn refresh<R>(&mut self, outbox: &Outbox<R>, now: Instant) -> Instant {
         let applied = outbox.applied_seq();
         if applied != self.applied || outbox.in_flight() == 0 {
-            (self.applied, self.timeout) = (applied, RESEND_TIMEOUT);
-            (self.started, self.deadline) = (now, now + RESEND_TIMEOUT);
+            self.timeout.reset();
+            (self.applied, self.started, self.deadline) = (applied, now, now + RESEND_TIMEOUT);
         }
         self.deadline
     }
@@ -67,14 +68,13 @@ impl ResendTimer {
         let bytes = outbox.bytes_in_flight();
         let time_at = |bytes_per_second| Duration::from_secs((bytes / bytes_per_second) as u64);
         let last = last.min(self.started + POSTPONEMENT_MAX + time_at(SLOWEST_BYTES_PER_SECOND));
-        self.deadline = last + self.timeout + time_at(STORED_BYTES_PER_SECOND);
+        self.deadline = last + self.timeout.next + time_at(STORED_BYTES_PER_SECOND);
         if self.deadline > now {
             return false;
         }
-        let (set, batches) = (outbox.set(), outbox.in_flight());
-        tracing::info!(%set, batches, waited = ?self.timeout, "batches were not applied in time; resending them");
-        self.timeout = (self.timeout * 2).min(RESEND_TIMEOUT_MAX);
-        (self.started, self.deadline) = (now, now + self.timeout);
+        let (set, batches, waited) = (outbox.set(), outbox.in_flight(), self.timeout.next_pause());
+        tracing::info!(%set, batches, ?waited, "batches were not applied in time; resending them");
+        (self.started, self.deadline) = (now, now + self.timeout.next);
         outbox.resend();
         true
     }
