@@ -45,7 +45,7 @@ use crate::topics::{
 use filter_threads::FilterThreads;
 use leveret_amqp::AMQPValue;
 use leveret_base::{Clock, WallClock};
-use leveret_core::{Broker, LeaderRounds, NextRound, next_change};
+use leveret_core::{Broker, LeaderRounds, NextRound::OnChangeOr, next_change};
 use leveret_net::http_client::HttpClient;
 use leveret_runtime::BoxedTask;
 use leveret_topology::{Topology, format_account};
@@ -316,24 +316,22 @@ pub fn run(shared: Arc<PushService>) -> BoxedTask {
                 sleep(SETTLE_TIME).await;
             }
         };
+        let repair = async {
+            let mut rounds = LeaderRounds::new(&node.cluster, RECONCILE_INTERVAL_CHANGED);
+            sleep(RECONCILE_INTERVAL_CHANGED).await;
+            loop {
+                rounds.wait_for(OnChangeOr(RECONCILE_INTERVAL_IDLE)).await;
+                sleep(SETTLE_TIME).await;
+                if node.leads_topology() {
+                    reconcile(node).await;
+                }
+            }
+        };
         tokio::select! {
             biased;
             () = node.supervisor.stopping() => {}
             () = serve => {}
-            () = reconcile_as_leader(node) => {}
+            () = repair => {}
         }
     })
-}
-
-async fn reconcile_as_leader(node: &Arc<Broker>) {
-    let mut rounds = LeaderRounds::new(&node.cluster, RECONCILE_INTERVAL_CHANGED);
-    let next = NextRound::OnChangeOr(RECONCILE_INTERVAL_IDLE);
-    sleep(RECONCILE_INTERVAL_CHANGED).await;
-    loop {
-        rounds.wait_for(next).await;
-        sleep(SETTLE_TIME).await;
-        if node.leads_topology() {
-            reconcile(node).await;
-        }
-    }
 }
