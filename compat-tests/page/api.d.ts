@@ -251,6 +251,36 @@ findings: Array<Finding>,
  */
 outage: OutageSummary | null, };
 
+type EndedShovel = {
+/**
+ * Its virtual host.
+ */
+vhost: string,
+/**
+ * Its name.
+ */
+name: string,
+/**
+ * The node that ran it.
+ */
+node: string,
+/**
+ * The time at which it ended, in milliseconds since the Unix epoch.
+ */
+ended_at: number,
+/**
+ * Whether it was stopped before it had finished.
+ */
+stopped: boolean,
+/**
+ * The number of messages that it forwarded.
+ */
+forwarded: number,
+/**
+ * The number of messages that it examined and left in the source.
+ */
+skipped: number, };
+
 type ExchangeRow = { name: string, vhost: string, type: string, durable: boolean, auto_delete: boolean, internal: boolean, arguments: JsonValue, policy?: string | null, message_stats?: JsonValue | null, messages_delayed?: number | null, incoming?: Array<JsonValue> | null, outgoing?: Array<JsonValue> | null, };
 
 type Finding = {
@@ -477,6 +507,58 @@ type QueueSubscription = { topic: string, name: string, };
 
 type Rate = { rate: number, };
 
+type Remaining = number | string;
+
+type RunningShovel = {
+/**
+ * The source's URI, without credentials.
+ */
+src_uri: string,
+/**
+ * The destination's URI, without credentials.
+ */
+dest_uri: string,
+/**
+ * The source's protocol.
+ */
+src_protocol: string,
+/**
+ * The destination's protocol.
+ */
+dest_protocol: string,
+/**
+ * Whether the shovel had to declare its source queue.
+ */
+src_queue_declared: boolean,
+/**
+ * Whether it had to declare its destination queue.
+ */
+dest_queue_declared: boolean,
+/**
+ * `blocked` if the destination blocks it, and otherwise `running`.
+ */
+blocked_status: string,
+/**
+ * A likely mistake in its definition.
+ */
+warning: string | null,
+/**
+ * The number of messages that it has yet to examine.
+ */
+remaining: Remaining,
+/**
+ * The number of messages in flight.
+ */
+pending: number,
+/**
+ * The number of messages that it has forwarded.
+ */
+forwarded: number,
+/**
+ * The number of messages that it has examined, including those that its filter skipped.
+ */
+examined: number, };
+
 type SampleRetention = { global: Array<number>, basic: Array<number>, detailed: Array<number>, };
 
 type SetBalance = {
@@ -574,6 +656,32 @@ disk_used: number | null,
 load: SetLoad | null, };
 
 type Severity = "critical" | "warning";
+
+type ShovelRow = {
+/**
+ * The node that runs it.
+ */
+node: string,
+/**
+ * The time at which it entered its state.
+ */
+timestamp: string,
+/**
+ * Its name.
+ */
+name: string,
+/**
+ * Its virtual host.
+ */
+vhost: string,
+/**
+ * `static` or `dynamic`.
+ */
+type: string, } & ({ "state": "running" } & RunningShovel | { "state": "terminated",
+/**
+ * The cause of the failure.
+ */
+reason: string, } | { "state": "starting" }) & Partial<RunningShovel> & { reason?: string };
 
 type TopicPermissionRow = { user: string, vhost: string, exchange: string, write: string, read: string, };
 

@@ -1,9 +1,11 @@
 //! The rows of `GET /api/shovels`, which also show the progress of a redrive or of a copy of retained messages.
 
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
-/// The status of a shovel. The row of a running shovel also names the queues, exchanges and routing keys of its definition.
+/// The status of a shovel.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct ShovelRow {
     /// The node that runs it.
@@ -14,7 +16,7 @@ pub struct ShovelRow {
     pub name: String,
     /// Its virtual host.
     pub vhost: String,
-    /// Always `dynamic`.
+    /// `static` or `dynamic`.
     #[serde(rename = "type")]
     pub kind: String,
     /// Its state, with the fields of that state.
@@ -24,6 +26,7 @@ pub struct ShovelRow {
 
 /// The state of a shovel.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum ShovelRowState {
     /// It forwards messages.
@@ -40,8 +43,21 @@ pub enum ShovelRowState {
     Starting,
 }
 
+impl ShovelRowState {
+    /// Returns RabbitMQ's name for the state.
+    #[must_use]
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Running(_) => "running",
+            Self::Terminated { .. } => "terminated",
+        }
+    }
+}
+
 /// The endpoints and progress of a running shovel.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct RunningShovel {
     /// The source's URI, without credentials.
@@ -69,10 +85,15 @@ pub struct RunningShovel {
     pub forwarded: u64,
     /// The number of messages that it has examined, including those that its filter skipped.
     pub examined: u64,
+    /// The queues, exchanges and routing keys of its definition, under keys such as `src_queue`.
+    #[serde(flatten)]
+    #[cfg_attr(test, ts(skip))]
+    pub places: Map<String, Value>,
 }
 
 /// The result of a shovel that has ended, in `GET /api/leveret/shovels/VHOST`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct EndedShovel {
     /// Its virtual host.
@@ -93,6 +114,7 @@ pub struct EndedShovel {
 
 /// The number of messages after which a shovel ends.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(untagged)]
 pub enum Remaining {
     /// It ends after this many.

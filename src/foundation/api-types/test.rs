@@ -104,7 +104,7 @@ fn a_shovel_row_has_the_fields_of_its_state() {
         json!({
             "state": "running", "src_uri": "amqp://", "dest_uri": "amqp://", "src_protocol": "amqp091", "dest_protocol": "amqp091",
             "src_queue_declared": false, "dest_queue_declared": true, "blocked_status": "running", "remaining": remaining,
-            "pending": 1, "forwarded": 2, "examined": 3,
+            "pending": 1, "forwarded": 2, "examined": 3, "src_queue": "q", "dest_exchange_key": "k",
         })
     };
     let terminated = json!({"state": "terminated", "reason": "r"});
@@ -117,7 +117,10 @@ fn a_shovel_row_has_the_fields_of_its_state() {
         for key in ["node", "timestamp", "name", "vhost", "type"] {
             row[key] = json!(key);
         }
-        round_trip::<ShovelRow>(row);
+        assert_eq!(
+            round_trip::<ShovelRow>(row.clone()).state.name(),
+            row["state"]
+        );
     }
 }
 

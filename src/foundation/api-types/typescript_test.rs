@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use ts_rs::{Config, TS, TypeVisitor};
 
-use crate::{balance, configuration, doctor, keys, messages, overview, rows, sets, trace};
+use crate::{balance, configuration, doctor, keys, messages, overview, rows, sets, shovels, trace};
 
 const PATH: &str = "../../../compat-tests/page/api.d.ts";
 const HEADER: &str = "\
@@ -30,6 +30,8 @@ fn flattened(row: &str) -> &'static str {
             " & NodeProcess & Sampled<'fd_used' | 'sockets_used' | 'proc_used' | 'mem_used' | 'disk_free'>"
         }
         "VhostRow" => " & Sampled<'messages' | 'messages_ready' | 'messages_unacknowledged'>",
+        // The web UI reads the fields of a state without testing for the state.
+        "ShovelRow" => " & Partial<RunningShovel> & { reason?: string }",
         _ => "",
     }
 }
@@ -65,7 +67,7 @@ fn web_ui_has_the_current_types() {
         rows::{QueueReplicas, QueueCounts, QueueStatistics, QueueConsumerTags, QueueDetails, NodeProcess},
         rows::{UserRow, PermissionRow, TopicPermissionRow, PolicyRow},
         balance::{BalanceReport}, configuration::{ConfigurationRow}, doctor::{DoctorReport},
-        keys::{AccessKeyRow, CreatedAccessKey}, sets::{SetStatus},
+        keys::{AccessKeyRow, CreatedAccessKey}, sets::{SetStatus}, shovels::{ShovelRow, RunningShovel, EndedShovel},
         messages::{MessagePage, MessageRow}, overview::{Overview}, trace::{TracePage}
     }
     let current = HEADER.to_owned() + &all.1.into_values().collect::<String>();

@@ -31,14 +31,14 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use leveret_amqp::AMQPValue;
+use leveret_api_types::shovels::EndedShovel;
 use leveret_base::erlang::ErlangTerm;
 use leveret_core::{Broker, BrokerEvent, RunnerAssignments};
 use leveret_runtime::BoxedTask;
 
 pub use definition::{InvalidDefinition, ShovelDefinition, ShovelDestination, ShovelSource};
 pub use parse_static::IGNORED_SETTINGS;
-pub use results::FinishedShovel;
-pub use status::{DeclaredQueues, ShovelProgress, ShovelState, ShovelView};
+pub use status::ShovelView;
 
 use results::ShovelResults;
 use status::ShovelStatus;
@@ -105,9 +105,9 @@ impl Shovels {
         })
     }
 
-    /// Returns the shovels that finished or were stopped on this node, most recent first.
+    /// Returns the shovels that finished or were stopped on this node, most recent first. Their `node` is empty.
     #[must_use]
-    pub fn finished(&self) -> Vec<FinishedShovel> {
+    pub fn finished(&self) -> Vec<EndedShovel> {
         self.results.all()
     }
 

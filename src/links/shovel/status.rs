@@ -2,53 +2,29 @@
 
 use parking_lot::Mutex;
 
+use leveret_api_types::shovels::{RunningShovel, ShovelRowState};
 use leveret_base::{Clock, Timestamp, WallClock};
 
-use super::definition::{ShovelDefinition, ShovelSource};
-use leveret_endpoint::BlockedProbe;
+use super::definition::ShovelDefinition;
+use leveret_endpoint::{BlockedProbe, BrokerUri};
 
-/// The queues that a shovel had to declare. RabbitMQ's shovel does the same, so a mistyped name is not an error.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct DeclaredQueues {
-    /// The source queue.
-    pub source: bool,
-    /// The destination queue.
-    pub destination: bool,
-}
-
-/// The state of a shovel.
-#[derive(Clone, Debug, Default)]
-pub enum ShovelState {
-    /// Connecting to the source and destination.
-    #[default]
-    Starting,
-    /// Transferring messages.
-    Running {
-        /// The source URI, without credentials.
-        source: String,
-        /// The destination URI, without credentials.
-        destination: String,
-        /// The shovel's definition.
-        definition: Box<ShovelDefinition>,
-        /// The queues that did not exist, so that the shovel declared them.
-        declared: DeclaredQueues,
-    },
-    /// Failed. It restarts after a delay if its definition allows that.
-    Terminated {
-        /// The reason for the failure.
-        reason: String,
-    },
-}
-
-impl ShovelState {
-    /// Returns RabbitMQ's name for the state.
-    #[must_use]
-    pub fn name(&self) -> &'static str {
-        match self {
-            Self::Starting => "starting",
-            Self::Running { .. } => "running",
-            Self::Terminated { .. } => "terminated",
-        }
+/// Returns the part of a running shovel's row that its definition and its chosen URIs determine.
+pub(super) fn endpoints(
+    definition: &ShovelDefinition,
+    source: &BrokerUri,
+    destination: &BrokerUri,
+) -> RunningShovel {
+    let [src_protocol, dest_protocol] = definition.protocols().map(str::to_owned);
+    let places = definition.fields().into_iter();
+    RunningShovel {
+        src_uri: source.redacted.clone(),
+        dest_uri: destination.redacted.clone(),
+        src_protocol,
+        dest_protocol,
+        places: places
+            .map(|(key, value)| (key.replace('-', "_"), value.into()))
+            .collect(),
+        ..RunningShovel::default()
     }
 }
 
@@ -90,40 +66,15 @@ pub struct ShovelView {
     pub vhost: String,
     /// Its name.
     pub name: String,
-    /// Its state.
-    pub state: ShovelState,
+    /// Its state, and its progress if it runs.
+    pub state: ShovelRowState,
     /// The time of the last state change, in ms since the Unix epoch.
     pub since: Timestamp,
-    /// Whether the destination is blocking publishes (`connection.blocked`).
-    pub blocked: bool,
-    /// Its progress.
-    pub progress: ShovelProgress,
-}
-
-impl ShovelView {
-    /// Returns a warning if the shovel runs, but probably not as intended.
-    #[must_use]
-    pub fn warning(&self) -> Option<String> {
-        let ShovelState::Running {
-            definition,
-            declared,
-            ..
-        } = &self.state
-        else {
-            return None;
-        };
-        let ShovelSource::Queue { name, .. } = &definition.source else {
-            return None;
-        };
-        (declared.source && self.progress.examined == 0).then(|| {
-            format!("the source queue '{name}' did not exist, so the shovel declared it, and no message has arrived; check src-queue")
-        })
-    }
 }
 
 #[derive(Default)]
 struct CurrentState {
-    state: ShovelState,
+    state: ShovelRowState,
     since: Timestamp,
     destination: Option<BlockedProbe>,
 }
@@ -136,7 +87,7 @@ pub(super) struct ShovelStatus {
 }
 
 impl ShovelStatus {
-    pub(super) fn set(&self, state: ShovelState, destination: Option<BlockedProbe>) {
+    pub(super) fn set(&self, state: ShovelRowState, destination: Option<BlockedProbe>) {
         let since = WallClock.now();
         *self.current.lock() = CurrentState {
             state,
@@ -156,14 +107,26 @@ impl ShovelStatus {
 
     pub(super) fn view(&self, vhost: &str, name: &str) -> ShovelView {
         let current = self.current.lock();
-        let destination = current.destination.as_ref();
+        let mut state = current.state.clone();
+        if let ShovelRowState::Running(running) = &mut state {
+            let progress = self.current_progress();
+            let blocked = current
+                .destination
+                .as_ref()
+                .is_some_and(|is_blocked| is_blocked());
+            running.blocked_status = String::from(if blocked { "blocked" } else { "running" });
+            running.remaining = progress.remaining.into();
+            running.pending = progress.pending;
+            running.forwarded = progress.forwarded;
+            running.examined = progress.examined;
+            // The first message shows that the name of the source queue was right.
+            running.warning = running.warning.take().filter(|_| progress.examined == 0);
+        }
         ShovelView {
             vhost: vhost.to_owned(),
             name: name.to_owned(),
-            state: current.state.clone(),
+            state,
             since: current.since,
-            blocked: destination.is_some_and(|is_blocked| is_blocked()),
-            progress: self.current_progress(),
         }
     }
 }

@@ -9,12 +9,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::definition::{DeleteAfter, ShovelDefinition, ShovelDestination, ShovelSource};
 use super::forward::Forwarding;
-use super::results::{FinishedShovel, ShovelResults};
-use super::status::{DeclaredQueues, ShovelProgress, ShovelState, ShovelStatus};
+use super::results::ShovelResults;
+use super::status::{ShovelProgress, ShovelStatus, endpoints};
 use super::transfer::{ShovelTransfer, TransferEnd};
 use super::{COMPONENT, ShovelOrigin, shovel_type};
 use leveret_amqp::value::table;
 use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_api_types::shovels::{EndedShovel, ShovelRowState};
 use leveret_base::{BrokerError, Clock, WallClock};
 use leveret_client::{ChannelRequest, QueueDeclaration};
 use leveret_core::{Broker, BrokerEvent, DirectClient};
@@ -57,7 +58,7 @@ impl Link for Attempts<'_> {
     const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
     async fn connect(&mut self) -> Result<Relay, EndpointError> {
-        self.worker.set_state(ShovelState::Starting, None);
+        self.worker.set_state(ShovelRowState::Starting, None);
         let (relay, transfer) = self
             .worker
             .open(self.definition, self.forwarded_earlier)
@@ -175,24 +176,25 @@ impl ShovelWorker {
     /// Records the shovel's result. `forwarded_earlier` counts the messages forwarded before its last failure.
     fn record_result(&self, completed: bool, forwarded_earlier: u64) {
         let progress = self.status.current_progress();
-        self.results.record(FinishedShovel {
+        self.results.record(EndedShovel {
             vhost: self.vhost.clone(),
             name: self.name.clone(),
-            at: WallClock.now(),
-            completed,
+            node: String::new(),
+            ended_at: WallClock.now().0,
+            stopped: !completed,
             forwarded: forwarded_earlier + progress.forwarded,
             skipped: progress.examined.saturating_sub(progress.forwarded),
         });
     }
 
-    fn set_state(&self, state: ShovelState, destination: Option<BlockedProbe>) {
+    fn set_state(&self, state: ShovelRowState, destination: Option<BlockedProbe>) {
         self.node.emit(|| {
             let event = BrokerEvent::new("shovel.worker.status")
                 .text("vhost", &self.vhost)
                 .text("name", &self.name)
                 .text("status", state.name());
             match &state {
-                ShovelState::Terminated { reason } => event.text("reason", reason),
+                ShovelRowState::Terminated { reason } => event.text("reason", reason),
                 _ => event,
             }
         });
@@ -200,7 +202,7 @@ impl ShovelWorker {
     }
 
     fn set_terminated(&self, reason: String) {
-        self.set_state(ShovelState::Terminated { reason }, None);
+        self.set_state(ShovelRowState::Terminated { reason }, None);
     }
 
     /// Deletes the parameter of a finished shovel, unless its definition has changed since.
@@ -258,16 +260,22 @@ impl ShovelWorker {
         let mut to = from.serve_during(connect).await?;
         from.serve_during(declare_all(&mut to, &definition.declarations[1]))
             .await?;
-        let mut declared = DeclaredQueues::default();
+        let mut running = endpoints(definition, &source_uri, &destination_uri);
         if let ShovelDestination::Queue { name, arguments } = &definition.destination {
             let predeclared = definition.destination_predeclared;
             let predeclared = predeclared.unwrap_or(self.predeclared);
             let ensure = ensure_queue(&mut to, name, arguments, predeclared);
-            declared.destination = from.serve_during(ensure).await?.is_none();
+            running.dest_queue_declared = from.serve_during(ensure).await?.is_none();
         }
         let prepare = prepare_source(&mut from, definition, self.predeclared);
         let (queue, found) = to.serve_during(prepare).await?;
-        declared.source = found.is_none();
+        running.src_queue_declared = found.is_none();
+        if let (ShovelSource::Queue { name, .. }, None) = (&definition.source, found) {
+            // RabbitMQ's shovel also declares a missing queue, so a mistyped name is not an error.
+            running.warning = Some(format!(
+                "the source queue '{name}' did not exist, so the shovel declared it, and no message has arrived; check src-queue"
+            ));
+        }
         let ready = found.unwrap_or(0);
         let progress = ShovelProgress {
             remaining: match definition.delete_after {
@@ -291,12 +299,7 @@ impl ShovelWorker {
         );
         transfer.consume(&mut relay).await?;
         self.status.progress(progress);
-        let state = ShovelState::Running {
-            source: source_uri.redacted.clone(),
-            destination: destination_uri.redacted.clone(),
-            definition: Box::new(definition.clone()),
-            declared,
-        };
+        let state = ShovelRowState::Running(running);
         self.set_state(state, Some(relay.to.blocked_probe()));
         let (vhost, name) = (&self.vhost, &self.name);
         tracing::info!(
@@ -306,7 +309,7 @@ impl ShovelWorker {
             to = destination_uri.redacted,
             "shovel started"
         );
-        if declared.source {
+        if found.is_none() {
             let queue = queue.as_str();
             tracing::warn!(
                 vhost,

@@ -43,10 +43,10 @@ use crate::api::web::error::ApiError;
 use crate::api::web::json::elements;
 use crate::api::{Api, ApiResponse, Context, HandlerResult, leads};
 use leveret_api_types::doctor::{DoctorReport, OutageSummary};
+use leveret_api_types::shovels::ShovelRowState;
 use leveret_base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
 use leveret_control::peer::control::{PeerRequest, PeerResponse};
 use leveret_pubsub::push::FailingSubscription;
-use leveret_shovel::ShovelState;
 use leveret_topology::QueueKind;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -306,9 +306,9 @@ fn failed_shovels(api: &Api) -> Vec<FailedShovel> {
     let failed = api.shovels.all().into_iter().filter_map(|view| {
         let waited_ms = now.since(view.since).0;
         let reason = match view.state {
-            ShovelState::Terminated { reason } => reason,
+            ShovelRowState::Terminated { reason } => reason,
             // A shovel that was created just now has no start time yet.
-            ShovelState::Starting if view.since.0 > 0 && waited_ms >= SHOVEL_START_MS => {
+            ShovelRowState::Starting if view.since.0 > 0 && waited_ms >= SHOVEL_START_MS => {
                 format!("it has been connecting for {} s", waited_ms / 1000)
             }
             _ => return None,

@@ -12,9 +12,9 @@ use crate::api::web::json::from_amqp;
 use crate::api::web::request::{JsonBody, quote};
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use leveret_amqp::AMQPValue;
-use leveret_api_types::shovels::{EndedShovel, RunningShovel, ShovelRow, ShovelRowState};
+use leveret_api_types::shovels::{EndedShovel, ShovelRow, ShovelRowState};
 use leveret_base::{Clock, Timestamp, WallClock, date_and_time};
-use leveret_shovel::{COMPONENT, FinishedShovel, ShovelState, ShovelView};
+use leveret_shovel::{COMPONENT, ShovelView, shovel_type};
 use leveret_topology::{ParameterKey, SettingsCommand};
 
 /// Returns a shovel's definition rather than its status, as RabbitMQ does.
@@ -184,15 +184,10 @@ pub async fn ended(context: &Context, vhost: &str) -> HandlerResult {
 /// Returns the ended shovels that ran on this node.
 pub fn local_ended(api: &Api) -> Value {
     let ended = api.shovels.finished().into_iter();
-    let row = |one: FinishedShovel| {
+    let row = |one: EndedShovel| {
         json!(EndedShovel {
-            vhost: one.vhost,
-            name: one.name,
             node: api.names.node.clone(),
-            ended_at: one.at.0,
-            stopped: !one.completed,
-            forwarded: one.forwarded,
-            skipped: one.skipped,
+            ..one
         })
     };
     ended.map(row).collect()
@@ -200,50 +195,15 @@ pub fn local_ended(api: &Api) -> Value {
 
 /// Returns the status of the shovels on this node.
 pub fn local_rows(api: &Api) -> Value {
-    let views = api.shovels.all();
-    views.iter().map(|view| row(api, view)).collect()
-}
-
-fn row(api: &Api, view: &ShovelView) -> Value {
-    let mut definition_fields = Vec::new();
-    let state = match &view.state {
-        ShovelState::Starting => ShovelRowState::Starting,
-        ShovelState::Terminated { reason } => ShovelRowState::Terminated {
-            reason: reason.clone(),
-        },
-        ShovelState::Running {
-            source,
-            destination,
-            definition,
-            declared,
-        } => {
-            definition_fields = definition.fields();
-            ShovelRowState::Running(RunningShovel {
-                src_uri: source.clone(),
-                dest_uri: destination.clone(),
-                src_protocol: definition.protocols()[0].to_owned(),
-                dest_protocol: definition.protocols()[1].to_owned(),
-                src_queue_declared: declared.source,
-                dest_queue_declared: declared.destination,
-                blocked_status: if view.blocked { "blocked" } else { "running" }.to_owned(),
-                warning: view.warning(),
-                remaining: view.progress.remaining.into(),
-                pending: view.progress.pending,
-                forwarded: view.progress.forwarded,
-                examined: view.progress.examined,
-            })
-        }
+    let row = |view: ShovelView| {
+        json!(ShovelRow {
+            node: api.names.node.clone(),
+            timestamp: date_and_time(view.since.0 / 1000),
+            kind: shovel_type(&view.vhost).to_owned(),
+            name: view.name,
+            vhost: view.vhost,
+            state: view.state,
+        })
     };
-    let mut row = json!(ShovelRow {
-        node: api.names.node.clone(),
-        timestamp: date_and_time(view.since.0 / 1000),
-        name: view.name.clone(),
-        vhost: view.vhost.clone(),
-        kind: leveret_shovel::shovel_type(&view.vhost).to_owned(),
-        state
-    });
-    for (key, value) in definition_fields {
-        row[key.replace('-', "_")] = json!(value);
-    }
-    row
+    api.shovels.all().into_iter().map(row).collect()
 }

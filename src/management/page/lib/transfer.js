@@ -54,7 +54,8 @@ export function trackTransfer(page, vhost, shovel) {
   async function loadSummary() {
     if (summary || !ran || !page.leveret) return summary;
     const ended = await page.secondary('shovel result', () => page.api.maybe(path`leveret/shovels/${vhost}`));
-    const last = ended?.find((/** @type {any} */ one) => one.name === shovel);
+    /** @type {EndedShovel | undefined} */
+    const last = ended?.find((/** @type {EndedShovel} */ one) => one.name === shovel);
     if (last)
       summary = `${plural(last.forwarded, 'message')} sent${last.skipped > 0 ? `; ${number(last.skipped)} left in the queue` : ''}.`;
     return summary;
@@ -82,7 +83,7 @@ export function trackTransfer(page, vhost, shovel) {
     ran = true;
     clearTimeout(timer);
     timer = setTimeout(() => page.leaving.aborted || page.refresh(), POLL_INTERVAL);
-    const row = rows?.find((/** @type {any} */ one) => one.name === shovel);
+    const row = rows?.find((/** @type {ShovelRow} */ one) => one.name === shovel);
     return { running: true, ran, summary: '', shown: progressPanel(found.value, row, stop) };
   }
 
@@ -99,10 +100,14 @@ export function trackTransfer(page, vhost, shovel) {
   };
 }
 
-/** @param {any} value what defines the shovel @param {any} row of `shovels`, which only some may read @param {() => Promise<void>} stop */
+/**
+ * @param {Record<string, any>} value what defines the shovel
+ * @param {ShovelRow | undefined} row its status, which only some users may read
+ * @param {() => Promise<void>} stop
+ */
 function progressPanel(value, row, stop) {
   const { forwarded = 0, remaining = 0, examined: scanned = forwarded } = row ?? {};
-  const all = scanned + remaining;
+  const all = scanned + /** @type {number} */ (remaining);
   const filtered = value.filter !== undefined;
   return h(
     'div',

@@ -25,14 +25,14 @@ export default {
 /** @param {string} vhost @param {string} name */
 const address = (vhost, name) => `#/${path`dynamic-shovels/${vhost}/${name}`}`;
 
-/** @param {any} row */
+/** @param {ShovelRow} row */
 const stateOf = (row) =>
   badge(
     row.blocked_status && row.blocked_status !== 'running' ? row.blocked_status : row.state,
     row.state === 'running' ? (row.blocked_status === 'blocked' ? 'warn' : 'good') : row.state === 'starting' ? 'warn' : 'bad',
   );
 
-/** The reason why a shovel failed, or a warning about one that runs. @param {any} row */
+/** The reason why a shovel failed, or a warning about one that runs. @param {ShovelRow} row */
 const problem = ({ reason, warning }) => (reason || warning) && h('p', { class: 'failure' }, text(reason || warning));
 
 /**
@@ -71,9 +71,9 @@ function status(page) {
   const may = page.user.can('policymaker');
   /** @type {Map<string, any>} */
   let values = new Map();
-  /** Falls back to the definition, because the status of a stopped shovel has no source or destination. @param {any} row */
+  /** Falls back to the definition, because the status of a stopped shovel has no source or destination. @param {ShovelRow} row */
   const withEndpoints = (row) => (row.src_uri ? row : values.get(`${row.vhost}/${row.name}`));
-  /** @param {any} row */
+  /** @param {ShovelRow} row */
   const restart = async (row) => {
     await act(() => page.api.delete(path`shovels/vhost/${row.vhost}/${row.name}/restart`), `Restarting shovel ${row.name}.`);
     page.refresh();
@@ -302,7 +302,8 @@ function shovelPage(page) {
       page.api.get(at),
       page.user.can('monitoring') ? page.secondary('shovel status', () => page.api.maybe(path`shovels/${vhost}`)) : null,
     ]);
-    const now = states?.find((/** @type {any} */ row) => row.name === name);
+    /** @type {ShovelRow | undefined} */
+    const now = states?.find((/** @type {ShovelRow} */ row) => row.name === name);
     const rest = Object.entries(value).filter(([key]) => !/^(src|dest)-(uri|queue|exchange|exchange-key|home)$/.test(key));
     return [
       h('p', { class: 'crumbs' }, link('#/dynamic-shovels', 'Shovel Management'), page.vhosts.length > 1 && ` › ${vhost}`),
