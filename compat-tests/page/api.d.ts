@@ -283,6 +283,12 @@ skipped: number, };
 
 type ExchangeRow = { name: string, vhost: string, type: string, durable: boolean, auto_delete: boolean, internal: boolean, arguments: JsonValue, policy?: string | null, message_stats?: JsonValue | null, messages_delayed?: number | null, incoming?: Array<JsonValue> | null, outgoing?: Array<JsonValue> | null, };
 
+type FederationLinkRow = { id: string, node: string, vhost: string, type: string, upstream: string, uri: string, status: string, timestamp: string, forwarded: number,
+/**
+ * The messages that wait at the upstream or are in flight. Known only while the link runs.
+ */
+lag: number | null, exchange?: string | null, upstream_exchange?: string | null, queue?: string | null, upstream_queue?: string | null, consumer_tag?: string | null, local_connection?: string | null, local_channel?: JsonValue | null, error?: string | null, warning?: string | null, };
+
 type Finding = {
 /**
  * Its severity.

@@ -443,6 +443,42 @@ pub struct VhostRow {
     pub sampled: Map<String, Value>,
 }
 
+/// A link has the fields of an exchange or those of a queue, as its `type` says.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+#[serde(default)]
+pub struct FederationLinkRow {
+    pub id: String,
+    pub node: String,
+    pub vhost: String,
+    pub r#type: String,
+    pub upstream: String,
+    pub uri: String,
+    pub status: String,
+    pub timestamp: String,
+    pub forwarded: u64,
+    /// The messages that wait at the upstream or are in flight. Known only while the link runs.
+    pub lag: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exchange: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upstream_exchange: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queue: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upstream_queue: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub consumer_tag: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local_connection: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local_channel: Option<Value>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+}
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]

@@ -8,6 +8,7 @@ use crate::configuration::ConfigurationRow;
 use crate::control::{ErrorBody, ListenerCertificates, MessageSizeBucket, NodeStatus, Phase};
 use crate::keys::CreatedAccessKey;
 use crate::messages::{MessagePage, RewindResult};
+use crate::rows::FederationLinkRow;
 use crate::sets::{ReplicaStatus, SetStatus};
 use crate::shovels::{ShovelRow, ShovelRowState};
 use crate::trace::TracePage;
@@ -121,6 +122,23 @@ fn a_shovel_row_has_the_fields_of_its_state() {
             round_trip::<ShovelRow>(row.clone()).state.name(),
             row["state"]
         );
+    }
+}
+
+#[test]
+fn a_federation_link_has_only_the_fields_of_its_type_and_status() {
+    for mut row in [
+        json!({"type": "exchange", "exchange": "x", "upstream_exchange": "y", "status": "error", "error": "e", "lag": null}),
+        json!({
+            "type": "queue", "queue": "q", "upstream_queue": "r", "consumer_tag": "t", "status": "running", "lag": 1,
+            "local_connection": "c", "local_channel": {"name": "c (1)"}, "warning": "w",
+        }),
+    ] {
+        for key in ["node", "vhost", "upstream", "id", "uri", "timestamp"] {
+            row[key] = json!(key);
+        }
+        row["forwarded"] = json!(2);
+        round_trip::<FederationLinkRow>(row);
     }
 }
 

@@ -1,5 +1,7 @@
 //! Commands that list and restart federation links.
 
+use leveret_api_types::rows::FederationLinkRow;
+
 use super::call::Invocation;
 use super::client::api_path;
 use super::output::{CommandFailure, CommandOutput, Rows};
@@ -63,13 +65,11 @@ fn restart_link(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         "Restarting federation link {id} on node {}",
         call.node()
     ));
-    let link = call
-        .list("/api/federation-links")?
-        .into_iter()
-        .find(|link| link["id"] == id);
+    let links: Vec<FederationLinkRow> = call.get_as("/api/federation-links")?;
+    let link = links.iter().find(|link| link.id == id);
     let link =
         link.ok_or_else(|| CommandFailure::unavailable("Link with the given ID was not found"))?;
-    let [vhost, node] = ["vhost", "node"].map(|key| link[key].as_str().unwrap_or_default());
+    let (vhost, node) = (link.vhost.as_str(), link.node.as_str());
     let path = api_path(&["federation-links", "vhost", vhost, id, node, "restart"]);
     call.send("DELETE", &path, None)?;
     Ok(CommandOutput::Nothing)

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::api::node::node_query::NodeQuery;
 use crate::api::node::peers;
 use crate::api::{Api, Context, HandlerResult};
+use leveret_api_types::rows::FederationLinkRow;
 use leveret_base::date_and_time;
 use leveret_federation::{LinkKind, LinkState, LinkView, defined_links};
 
@@ -49,35 +50,35 @@ pub fn local_rows(api: &Api) -> Value {
 
 fn row(api: &Api, view: &LinkView) -> Value {
     let (key, progress) = (&view.definition.key, &view.progress);
-    let mut row = json!({
-        "node": api.names.node,
-        "type": key.kind.name(),
-        "vhost": key.vhost,
-        "upstream": key.upstream,
-        "id": key.id(),
-        "uri": view.uri(),
-        "timestamp": date_and_time(progress.since.0 / 1000),
-        "status": progress.state.name(),
-        "lag": progress.lag,
-        "forwarded": progress.forwarded,
-    });
-    row[key.kind.name()] = json!(key.name);
-    row[format!("upstream_{}", key.kind.name())] = json!(key.upstream_name);
-    if key.kind == LinkKind::Queue {
-        row["consumer_tag"] = json!(view.definition.upstream.consumer_tag);
-    }
-    match &progress.state {
-        LinkState::Error(error) => row["error"] = json!(error),
-        LinkState::Running => {
-            let name = view.definition.connection_name();
-            row["local_connection"] = json!(name);
-            let channel = format!("{name} (1)");
-            row["local_channel"] = json!({"name": channel, "number": 1, "node": api.names.node, "vhost": key.vhost, "state": "running"});
-        }
-        LinkState::Starting => {}
-    }
-    if let Some(warning) = view.warning() {
-        row["warning"] = json!(warning);
-    }
-    row
+    let if_kind = |kind: LinkKind, text: &str| (key.kind == kind).then(|| text.to_owned());
+    let connection =
+        (progress.state == LinkState::Running).then(|| view.definition.connection_name());
+    let channel = |connection: &str| {
+        let name = format!("{connection} (1)");
+        json!({"name": name, "number": 1, "node": api.names.node, "vhost": key.vhost, "state": "running"})
+    };
+    json!(FederationLinkRow {
+        id: key.id(),
+        node: api.names.node.clone(),
+        vhost: key.vhost.clone(),
+        r#type: key.kind.name().to_owned(),
+        upstream: key.upstream.clone(),
+        uri: view.uri().to_owned(),
+        status: progress.state.name().to_owned(),
+        timestamp: date_and_time(progress.since.0 / 1000),
+        forwarded: progress.forwarded,
+        lag: progress.lag,
+        exchange: if_kind(LinkKind::Exchange, &key.name),
+        upstream_exchange: if_kind(LinkKind::Exchange, &key.upstream_name),
+        queue: if_kind(LinkKind::Queue, &key.name),
+        upstream_queue: if_kind(LinkKind::Queue, &key.upstream_name),
+        consumer_tag: if_kind(LinkKind::Queue, &view.definition.upstream.consumer_tag),
+        local_channel: connection.as_deref().map(channel),
+        local_connection: connection,
+        error: match &progress.state {
+            LinkState::Error(error) => Some(error.clone()),
+            LinkState::Starting | LinkState::Running => None,
+        },
+        warning: view.warning().map(str::to_owned),
+    })
 }

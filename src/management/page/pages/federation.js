@@ -34,14 +34,14 @@ const address = (vhost, name) => `#/${path`federation-upstreams/${vhost}/${name}
 /** @param {string} vhost @param {string} name */
 const parameterPath = (vhost, name) => path`parameters/${COMPONENT}/${vhost}/${name}`;
 
-/** A link's state, with the reason why it failed or a warning. @param {any} row */
+/** A link's state, with the reason why it failed or a warning. @param {FederationLinkRow} row */
 function stateOf(row) {
   const problem = row.error || row.warning;
   return [badge(row.status, TONES[row.status] ?? 'bad'), problem && h('p', { class: 'failure' }, text(problem))];
 }
 
-/** The name of the exchange or queue that a link federates. @param {any} row */
-const downstreamName = (row) => row.exchange ?? row.queue;
+/** The name of the exchange or queue that a link federates. @param {FederationLinkRow} row */
+const downstreamName = (row) => row.exchange ?? row.queue ?? '';
 
 /** Explains how to start the links to an upstream. @param {string} name */
 const policyHint = (name) => ['To start its links, add a ', link('#/policies', 'policy'), ` that sets federation-upstream to ${name}.`];
@@ -49,7 +49,7 @@ const policyHint = (name) => ['To start its links, add a ', link('#/policies', '
 /** @param {Page} page */
 function status(page) {
   const may = page.user.can('policymaker');
-  /** @param {any} row */
+  /** @param {FederationLinkRow} row */
   const restart = async (row) => {
     await act(
       () => page.api.delete(path`federation-links/vhost/${row.vhost}/${row.id}/${row.node}/restart`),
