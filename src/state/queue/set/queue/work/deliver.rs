@@ -54,6 +54,32 @@ impl WorkQueue {
             && holders.iter().any(is_in_doubt)
     }
 
+    /// The only consumer that currently gets messages, if there is exactly one.
+    pub fn sole_consumer(&self) -> Option<ConsumerId> {
+        self.header.subscribers.sole(&self.header.config)
+    }
+
+    /// Leases the next run of at most `max` messages to a consumer, unless the queue forbids reserving them. Returns whether it did.
+    pub fn reserve_next_run(
+        &mut self,
+        id: ConsumerId,
+        max: u64,
+        context: &mut QueueContext,
+        effects: &mut Effects,
+    ) -> bool {
+        if self.limiter.is_none()
+            && let Some(level) = self.next_priority(context, effects)
+            && self.header.config.allows_reserving(level)
+            && let Some(piece) =
+                self.backlog
+                    .take_next(level, max, &self.header.config, &mut context.backlog())
+        {
+            self.deliver(id, piece, None, context, effects);
+            return true;
+        }
+        false
+    }
+
     /// Returns the next consumer, the number of messages that it may get, and whether it may get them all at once.
     fn next_consumer(
         &mut self,

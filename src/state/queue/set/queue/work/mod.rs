@@ -270,6 +270,12 @@ impl WorkQueue {
         self.backlog.put_back(piece, &mut context.backlog());
     }
 
+    /// Takes back a run that no client has seen.
+    pub fn put_back_unsent(&mut self, piece: Piece, context: &mut QueueContext) {
+        self.recalls.add_unsent(piece.run.count.into());
+        self.put_back(piece, context);
+    }
+
     pub fn delay(&mut self, piece: Piece, due: Timestamp, context: &mut QueueContext) {
         self.tracked.mark_waiting(&piece, due);
         self.count_retry(&piece, true);

@@ -2,18 +2,12 @@
 
 use super::WorkQueue;
 use crate::set::consumers::Consumer;
-use crate::set::index::{Piece, Timer};
+use crate::set::index::Timer;
 use crate::set::model::Effects;
 use crate::set::queue::context::QueueContext;
 use leveret_base::{ConsumerId, Millis, limits};
 
 impl WorkQueue {
-    /// Takes back a recalled run that no client has seen.
-    pub fn put_back_unsent(&mut self, piece: Piece, context: &mut QueueContext) {
-        self.recalls.add_unsent(piece.run.count.into());
-        self.put_back(piece, context);
-    }
-
     /// Ends the wait for a recall, and returns the consumer that the queue waited for.
     pub fn end_contention(&mut self) -> Option<ConsumerId> {
         self.recalls.end_wait()
@@ -32,7 +26,7 @@ impl WorkQueue {
             self.recalls.wait_for(id, until);
             context
                 .deadlines
-                .insert(until, Timer::Recall(self.header.id));
+                .insert(until, Timer::Recall(self.header().id()));
         }
     }
 
@@ -45,35 +39,21 @@ impl WorkQueue {
         consumer.is_some_and(|consumer| consumer.leased_ahead() > 0)
     }
 
-    /// The only consumer that currently gets messages, if there is exactly one.
-    pub fn sole_consumer(&self) -> Option<ConsumerId> {
-        self.header.subscribers.sole(&self.header.config)
-    }
-
     /// Leases the remaining ready messages to the sole consumer, up to its read-ahead limit.
-    pub(super) fn dispatch_read_ahead(
-        &mut self,
-        context: &mut QueueContext,
-        effects: &mut Effects,
-    ) {
-        while !self.backlog.is_empty()
+    pub fn dispatch_read_ahead(&mut self, context: &mut QueueContext, effects: &mut Effects) {
+        while !self.backlog().is_empty()
             && self.recalls.awaited().is_none()
-            && !self.header.part.is_held()
+            && !self.header().part().is_held()
             && self.delivery_wait(context).is_none()
-            && self.limiter.is_none()
             && let Some(id) = self.sole_consumer()
-            && let capacity = context
+        {
+            let capacity = context
                 .consumers
                 .get(&id)
-                .map_or(0, Consumer::read_ahead_capacity)
-            && capacity > 0
-            && let Some(level) = self.next_priority(context, effects)
-            && self.header.config.allows_reserving(level)
-            && let Some(piece) =
-                self.backlog
-                    .take_next(level, capacity, &self.header.config, &mut context.backlog())
-        {
-            self.deliver(id, piece, None, context, effects);
+                .map_or(0, Consumer::read_ahead_capacity);
+            if capacity == 0 || !self.reserve_next_run(id, capacity, context, effects) {
+                break;
+            }
         }
     }
 }
