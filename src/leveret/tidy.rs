@@ -224,6 +224,8 @@ fn layered_modules_use_only_lower_ones() {
             let Some(path) = name.strip_prefix(root) else {
                 continue;
             };
+            // A module in `legacy` belongs to the layer of the same name.
+            let path = path.strip_prefix("legacy/").unwrap_or(path);
             let module = path.split(['/', '.']).next().unwrap();
             let mut higher = layers.split(' ').skip_while(|layer| *layer != module);
             if higher.next().is_none() {
@@ -234,7 +236,11 @@ fn layered_modules_use_only_lower_ones() {
             }
             // A relative path can leave the module too.
             let depth = path.trim_end_matches("/mod.rs").split('/').count();
-            let prefixes = [format!("{prefix}::"), "super::".repeat(depth)];
+            let prefixes = [
+                format!("{prefix}::"),
+                format!("{prefix}::legacy::"),
+                "super::".repeat(depth),
+            ];
             for layer in higher {
                 for used in prefixes
                     .iter()

@@ -13,11 +13,14 @@
 //! | [`tier`] | The objects in the bucket |
 //! | [`queue`] | One queue of any kind |
 //! | [`machine`] | The state machine itself: the commands and queries that concern several of these |
+//!
+//! [`legacy`] has the parts of these layers that only the data of earlier releases needs.
 
 mod backlog;
 mod consumers;
 mod deduplication;
 mod index;
+mod legacy;
 mod machine;
 mod model;
 pub mod mqtt;

@@ -63,7 +63,7 @@ pub(crate) struct Consumer {
     pub read_only: bool,
     /// Its leases outlive it.
     pub keep_leases: bool,
-    /// Number of leases allowed beyond its prefetch ([`crate::set::machine::legacy::read_ahead`]).
+    /// Number of leases allowed beyond its prefetch ([`crate::set::legacy::machine::read_ahead`]).
     pub read_ahead: u32,
     /// Number of messages at the front of `in_flight` that were purged. They may still be sent, but never return to the queue.
     pub purged_unsent: u64,

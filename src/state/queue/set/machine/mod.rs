@@ -20,7 +20,6 @@ mod held;
 pub(super) mod index_budget;
 #[cfg(any(test, feature = "sim"))]
 mod invariants;
-pub(super) mod legacy;
 mod link_credit;
 mod live_positions;
 mod mqtt;
@@ -28,7 +27,7 @@ pub(super) mod no_ack;
 pub(super) mod node_failure;
 mod outgoing;
 mod part;
-mod parts;
+pub(super) mod parts;
 mod perform;
 pub(super) mod pick;
 mod pipes;
@@ -106,11 +105,11 @@ pub enum SnapshotError {
 /// Queues by ID. They are boxed, because IDs only increase and the map's nodes therefore stay half empty.
 type Queues = BTreeMap<QueueId, Box<Queue>>;
 
-fn work_queue(queues: &Queues, id: QueueId) -> Option<&WorkQueue> {
+pub(super) fn work_queue(queues: &Queues, id: QueueId) -> Option<&WorkQueue> {
     queues.get(&id)?.as_work()
 }
 
-fn work_queue_mut(queues: &mut Queues, id: QueueId) -> Option<&mut WorkQueue> {
+pub(super) fn work_queue_mut(queues: &mut Queues, id: QueueId) -> Option<&mut WorkQueue> {
     queues.get_mut(&id)?.as_work_mut()
 }
 

@@ -177,7 +177,7 @@ impl SetMachine {
     }
 
     /// See [`OutgoingMessages::renew_source`].
-    pub(super) fn renew_sources(&mut self) {
+    pub(in crate::set) fn renew_sources(&mut self) {
         let index = self.index;
         self.change_lists()
             .change_all_lists(|id, lists, context| lists.renew_source(id, index, context));
@@ -232,7 +232,7 @@ impl OutgoingChanges<'_> {
         }
     }
 
-    pub(super) fn forget_expiry_times(&mut self) {
+    pub(in crate::set) fn forget_expiry_times(&mut self) {
         self.change_all_lists(|_, lists, _| {
             lists.set_expiry_times(std::iter::repeat(Timestamp(0)))
         });

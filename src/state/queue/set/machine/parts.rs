@@ -21,8 +21,8 @@ pub struct QueueView<'a> {
 
 /// Moves messages between existing queues and their consumers: subscriptions, credit, leases, pools and purges.
 pub(crate) struct Deliveries<'a> {
-    pub(super) queues: &'a mut Queues,
-    pub(super) context: &'a mut QueueContext,
+    pub(in crate::set) queues: &'a mut Queues,
+    pub(in crate::set) context: &'a mut QueueContext,
 }
 
 /// Reads the messages that wait to be forwarded.

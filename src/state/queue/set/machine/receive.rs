@@ -93,7 +93,11 @@ impl Deliveries<'_> {
     }
 
     /// Tracks the messages of ended leases that return to the queue, if they were received over HTTP.
-    pub(super) fn track_returned(&mut self, holder: ConsumerId, ended: &[(u64, LeasedRun)]) {
+    pub(in crate::set) fn track_returned(
+        &mut self,
+        holder: ConsumerId,
+        ended: &[(u64, LeasedRun)],
+    ) {
         let queue = queue_of(holder).and_then(|queue| work_queue_mut(self.queues, queue));
         let Some(queue) = queue else { return };
         for (first, lease) in ended {

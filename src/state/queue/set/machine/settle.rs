@@ -177,7 +177,7 @@ impl Deliveries<'_> {
     }
 
     /// Passes each ended lease to `each`, then returns the credit and dispatches further messages.
-    pub(super) fn end_leases(
+    pub(in crate::set) fn end_leases(
         &mut self,
         id: ConsumerId,
         taken: &[(u64, LeasedRun)],
@@ -214,7 +214,7 @@ impl Deliveries<'_> {
         self.remove_if_idle(id);
     }
 
-    pub(super) fn dispatch(&mut self, id: QueueId, effects: &mut Effects) {
+    pub(in crate::set) fn dispatch(&mut self, id: QueueId, effects: &mut Effects) {
         if let Some(queue) = self.queues.get_mut(&id) {
             queue.dispatch(self.context, effects);
         }
@@ -245,7 +245,7 @@ impl Deliveries<'_> {
         }
     }
 
-    pub(super) fn unpark(&mut self, id: ConsumerId, touched: &mut Vec<QueueId>) {
+    pub(in crate::set) fn unpark(&mut self, id: ConsumerId, touched: &mut Vec<QueueId>) {
         let Some(consumer) = self.context.consumers.get_mut(&id) else {
             return;
         };

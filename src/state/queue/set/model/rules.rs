@@ -3,7 +3,7 @@
 //!
 //! The other modules implement the newest level, and name no level. They differ from an earlier level in two ways:
 //!
-//! - A command or option is newer than that level. [`commands`](crate::set::machine::legacy::commands) answers or rewrites the command
+//! - A command or option is newer than that level. [`commands`](crate::set::legacy::machine::commands) answers or rewrites the command
 //!   before its handler runs.
 //! - A rule has changed. The handler asks whether its [`Rules`] still include that [`OldRule`].
 

@@ -1,11 +1,11 @@
 //! The changes that a leader makes to the [`TierState`]. An action whose conditions no longer hold changes nothing.
 
-use super::fingerprints::FingerprintReport;
 use super::object::{
     ObjectId, ObjectPlace, ObjectReference, OwnerId, TierHome, TierObject, TieredRange,
 };
 use super::{SetIdentity, TierState, UsedObject};
 use crate::set::index::SlotLayout;
+use crate::set::legacy::tier::FingerprintReport;
 use leveret_base::{Position, PositionRun, QueueId, SetId, variants};
 
 /// The number of tokens that stay known, because a former leader's write may reach the bucket late.

@@ -11,7 +11,6 @@
 
 mod action;
 mod apply;
-mod fingerprints;
 mod lost_node;
 mod object;
 mod ownership;
@@ -20,8 +19,6 @@ mod windows;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub use self::action::TierAction;
-use self::fingerprints::FingerprintRecord;
-pub use self::fingerprints::FingerprintReport;
 pub(crate) use self::object::TieredRange;
 pub use self::object::{
     ObjectId, ObjectPlace, ObjectReference, ObjectRuns, OwnerId, TierHome, TierObject, TieredRun,
@@ -30,6 +27,8 @@ use self::ownership::Ownership;
 pub use self::ownership::SetIdentity;
 pub use self::windows::FetchWindows;
 pub(crate) use self::windows::{Admission, MESSAGE_OVERHEAD_BYTES};
+use crate::set::legacy::tier::FingerprintRecord;
+pub use crate::set::legacy::tier::FingerprintReport;
 use leveret_base::{Position, PositionRun, Timestamp, fields};
 
 /// An object, and the entries between which its ranges lie.

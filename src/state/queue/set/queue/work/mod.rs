@@ -15,7 +15,6 @@ mod paging;
 pub(super) mod pick;
 pub(crate) mod pool;
 mod purge;
-mod read_ahead;
 mod readers;
 mod recalls;
 mod receive;
@@ -56,7 +55,7 @@ pub(crate) struct WorkQueue {
     readers: HistoryReaders,
     waiting_nodes: WaitingNodes,
     tracked: TrackedMessages,
-    recalls: Recalls,
+    pub(in crate::set) recalls: Recalls,
     /// The messages that are reserved for nodes. `backlog` does not count them.
     pools: QueuePools,
 }

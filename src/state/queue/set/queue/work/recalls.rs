@@ -1,4 +1,4 @@
-//! A queue's state for taking back the messages that were [leased ahead](crate::set::machine::legacy::read_ahead).
+//! A queue's state for taking back the messages that were [leased ahead](crate::set::legacy::machine::read_ahead).
 
 use leveret_base::{ConsumerId, Timestamp};
 

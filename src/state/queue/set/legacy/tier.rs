@@ -27,9 +27,9 @@ pub struct FingerprintReport {
 
 /// The fingerprints after the last report, and before it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FingerprintRecord {
+pub(in crate::set) struct FingerprintRecord {
     last_report: u64,
-    pub(super) epoch: u64,
+    pub(in crate::set) epoch: u64,
     current: Fingerprints,
     previous: Fingerprints,
 }
@@ -74,7 +74,7 @@ impl FingerprintRecord {
     }
 
     /// Returns whether the set keeps its owner ID.
-    pub(super) fn apply(&mut self, report: &FingerprintReport) -> bool {
+    pub(in crate::set) fn apply(&mut self, report: &FingerprintReport) -> bool {
         if report.follows != self.last_report {
             return true;
         }

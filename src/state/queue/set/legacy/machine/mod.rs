@@ -3,8 +3,8 @@
 pub(in crate::set) mod commands;
 pub(in crate::set) mod read_ahead;
 
-use super::SetMachine;
 use crate::set::consumers::InFlightRuns;
+use crate::set::machine::SetMachine;
 use crate::set::model::Rules;
 use leveret_base::ClusterLevel;
 

@@ -1,10 +1,9 @@
-//! A queue's side of [leasing ahead](crate::set::machine::legacy::read_ahead).
+//! A queue's side of [leasing ahead](crate::set::legacy::machine::read_ahead).
 
-use super::WorkQueue;
 use crate::set::consumers::Consumer;
 use crate::set::index::Timer;
 use crate::set::model::Effects;
-use crate::set::queue::context::QueueContext;
+use crate::set::queue::{QueueContext, WorkQueue};
 use leveret_base::{ConsumerId, Millis, limits};
 
 impl WorkQueue {
