@@ -7,7 +7,7 @@ use super::command::{InitialDefinitions, Removed, TopologyCommand, TopologyReply
 use super::{Topology, Vhost};
 use crate::access::password::Hashing;
 use crate::vhost::exchanges::check_alternate_type;
-use crate::{DeclareExchange, Principal, QueueRecord, VhostSettings, precondition};
+use crate::{DeclareExchange, QueueRecord, VhostSettings, precondition};
 use leveret_base::{BrokerError, Feature, NodeId, QueueId, Timestamp};
 use leveret_queue::Meta;
 
@@ -283,10 +283,8 @@ impl Topology {
             return Ok(TopologyReply::Done);
         }
         check_alternate_type(&declare)?;
-        // Only entries of releases before 0.3.0 name a user. Later ones are authorized before they are proposed.
-        if !declare.user.is_empty() {
-            self.access(&Principal::of_old_entry(&declare.user))
-                .check_alternate_permissions(&declare)?;
+        if let Some(user) = crate::legacy::declaring_user(&declare.user) {
+            self.access(&user).check_alternate_permissions(&declare)?;
         }
         self.vhosts
             .require_mut(&declare.vhost)?

@@ -18,6 +18,7 @@ use bytes::BufMut;
 
 use super::access::{Permission, Permissions, TopicPermissions, User};
 use super::{QueueTable, Topology, Version, Vhost};
+use crate::legacy::codec::WithoutSettings;
 use crate::queue::deleted::DeletedQueues;
 use crate::queue::record::{DeadLetterTarget, QueueKind, QueueRecord};
 use crate::table::Table;
@@ -218,12 +219,6 @@ stored_as!(
         .map(|kind| permissions.pattern(kind).to_owned()),
     |[configure, write, read]| Self::new(configure, write, read)
 );
-
-/// A user in a snapshot of version 2.
-struct WithoutSettings;
-
-fields!(WithoutSettings for User { name, password_hash, tags, permissions }
-    + { hashing, topic_permissions, max_connections, max_channels, created_version });
 
 // The other fields are in later sections, or are derived.
 fields!(QueueRecord {

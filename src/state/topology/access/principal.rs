@@ -208,15 +208,6 @@ impl Principal {
         Self::new(OPERATOR, Vec::new(), Unconditional(true))
     }
 
-    /// Returns the user that a log entry of an earlier release names.
-    pub(crate) fn of_old_entry(name: &str) -> Self {
-        if name == OPERATOR {
-            Self::operator()
-        } else {
-            Self::internal(name, Vec::new())
-        }
-    }
-
     /// Returns the user name.
     #[must_use]
     #[inline]

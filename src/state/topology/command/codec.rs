@@ -8,16 +8,15 @@ use super::{
     Bind, DeclareExchange, DeclareQueue, Destination, InitialDefinitions, TopologyCommand,
 };
 use crate::MembersCommand;
+use crate::legacy::codec as legacy;
 use crate::pattern::Pattern;
 use crate::table::{Table, TableValue};
 use leveret_base::ClusterLevel;
-use leveret_base::coding::{Bits, CodecError, Fixed, Format, List, Maybe, Reader, Stored};
+use leveret_base::coding::{Bits, CodecError, Fixed, List, Maybe, Reader, Stored};
 use leveret_base::{fields, stored_as, variants};
 
 /// First byte of every encoded command.
 const VERSION: u8 = 1;
-/// The tag of an `OpenNode` whose definitions have no permissions and no default queue type. It is only read.
-const OPEN_NODE_WITHOUT_PERMISSIONS: u8 = 1;
 
 variants!(TopologyCommand {
     2 => DeclareExchange(declare),
@@ -83,13 +82,6 @@ variants!(SettingsCommand {
 });
 variants!(LimitKind { 0 => Connections, 1 => Queues, 2 => Channels });
 
-struct WithoutPermissions;
-
-fields!(WithoutPermissions for InitialDefinitions { user, password_hash, tags, vhost } + {
-    permissions = [".*"; 3].map(str::to_owned),
-    default_queue_type,
-});
-
 impl TopologyCommand {
     /// Appends the version and the command.
     pub fn encode(&self, out: &mut impl bytes::BufMut) {
@@ -106,16 +98,10 @@ impl TopologyCommand {
         if version != VERSION {
             return Err(CodecError::UnknownVersion(version));
         }
-        let [OPEN_NODE_WITHOUT_PERMISSIONS, ..] = reader.rest() else {
-            return Self::get(reader);
-        };
-        let (_, node, incarnation): (u8, _, _) = Stored::get(reader)?;
-        let first = Maybe::<WithoutPermissions>::get(reader)?;
-        Ok(Self::OpenNode {
-            node,
-            incarnation,
-            first,
-        })
+        match reader.rest() {
+            [legacy::OPEN_NODE_WITHOUT_PERMISSIONS, ..] => legacy::get_open_node(reader),
+            _ => Self::get(reader),
+        }
     }
 
     /// The feature level from which the command may be sent. Nodes of earlier releases cannot decode it.

@@ -4,9 +4,10 @@
 //! The other modules implement the newest level, and name no level. Where an earlier one differs, they ask for a
 //! [`Feature`]. Only the encodings of commands and snapshots compare levels themselves.
 
+pub(crate) mod codec;
 pub(crate) mod mqtt;
 
-use super::Topology;
+use super::{OPERATOR, Principal, Topology};
 use leveret_base::{ClusterLevel, Feature, Millis};
 use leveret_queue::set::{KeyMode, QueueConfig};
 
@@ -47,6 +48,15 @@ impl Topology {
             self.match_all_policies();
             self.scheduling.pin_spread_queues(&self.queues);
         }
+    }
+}
+
+/// Returns the user that a declaration names. Only releases before 0.3.0 name one, because later ones authorize before they propose.
+pub(crate) fn declaring_user(name: &str) -> Option<Principal> {
+    match name {
+        "" => None,
+        OPERATOR => Some(Principal::operator()),
+        _ => Some(Principal::internal(name, Vec::new())),
     }
 }
 

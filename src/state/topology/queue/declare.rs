@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use crate::access::principal::Principal;
 use crate::command::{DeclareQueue, Removed, TopologyReply};
 use crate::delayed::DELAYED_PREFIX;
 use crate::policy::PolicySubject;
@@ -71,10 +70,8 @@ impl Topology {
                 .effective(self.level, PolicySubject::Queue(kind), &declare.name)
         });
         check_dead_letter_type(&declare)?;
-        // Only entries of releases before 0.3.0 name a user. Later ones are authorized before they are proposed.
-        if !declare.user.is_empty() {
-            self.access(&Principal::of_old_entry(&declare.user))
-                .check_dead_letter_permissions(&declare)?;
+        if let Some(user) = crate::legacy::declaring_user(&declare.user) {
+            self.access(&user).check_dead_letter_permissions(&declare)?;
         }
         let title = queue_title(&declare.vhost, &declare.name);
         let Some(kind) = kind else {
