@@ -23,6 +23,7 @@ mod disk_os;
 mod error;
 mod hosted_writer;
 mod install;
+mod legacy;
 mod note;
 mod options;
 pub mod page_file;

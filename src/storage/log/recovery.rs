@@ -80,12 +80,12 @@ pub(super) struct SegmentScan {
     pub(super) end: u64,
     pub(super) hard_state: Option<Bytes>,
     pub(super) purged: Option<(u64, Bytes)>,
-    damages: Vec<DamagedRange>,
+    pub(super) damages: Vec<DamagedRange>,
 }
 
 /// A corrupt range, which may have held any records before `until`.
 #[derive(Clone, Copy, Debug)]
-struct DamagedRange {
+pub(super) struct DamagedRange {
     offset: u64,
     /// The index that was expected.
     first: u64,
@@ -267,7 +267,7 @@ fn damaged(path: &Path, offset: u64, first: u64) -> LogError {
     }
 }
 
-fn read_file(file: &dyn DiskFile) -> std::io::Result<Vec<u8>> {
+pub(super) fn read_file(file: &dyn DiskFile) -> std::io::Result<Vec<u8>> {
     let size = usize::try_from(file.size()?).unwrap_or(usize::MAX);
     read_exact(file, size, 0)
 }
@@ -283,7 +283,7 @@ pub(super) struct RecoveredSegments {
 /// Reads the log in `dir`.
 pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredSegments, LogError> {
     let mut heads = read_heads(disk, dir)?;
-    remove_reused(disk, dir, &mut heads)?;
+    super::legacy::remove_reused(disk, dir, &mut heads)?;
     remove_unwritten(disk, dir, &mut heads)?;
     let mut found = RecoveredSegments::default();
     let mut damages = Vec::new();
@@ -394,7 +394,7 @@ fn check_damages(
     Ok(damages.into_iter().map(|(damage, ..)| damage).collect())
 }
 
-type SegmentFile = (u64, Option<SegmentHeader>, Arc<dyn DiskFile>);
+pub(super) type SegmentFile = (u64, Option<SegmentHeader>, Arc<dyn DiskFile>);
 
 fn read_heads(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentFile>, LogError> {
     let mut read_heads = Vec::new();
@@ -434,38 +434,6 @@ fn unwritten_head() -> SegmentHeader {
         count: 0,
         end: 0,
     }
-}
-
-/// Removes a dead segment that was being reused as the next one when a power cut undid its renames. Releases up to 0.2.0 could
-/// leave such a file. It holds no records, because records are written only after the new name is durable.
-fn remove_reused(
-    disk: &dyn Disk,
-    dir: &Path,
-    heads: &mut Vec<SegmentFile>,
-) -> Result<(), LogError> {
-    let Some(((newest, ..), older)) = heads.split_last() else {
-        return Ok(());
-    };
-    for (at, (number, head, file)) in older.iter().enumerate() {
-        if head.is_none_or(|head| head.number != 0) {
-            continue;
-        }
-        let path = segment_path(dir, *number);
-        let failed = |error| LogError::io(&path, error);
-        let bytes = read_file(&**file).map_err(failed)?;
-        let reused = SegmentHeader::decode(&bytes).is_some_and(|head| {
-            let scanned = scan(&bytes, &head, None);
-            let unwritten = scanned.end == RECORDS_START && scanned.damages.is_empty();
-            head.number == newest + 1 && !head.compacted && unwritten
-        });
-        if reused {
-            tracing::info!(path = %path.display(), "removing a deleted segment that a power cut brought back");
-            disk.remove(&path).map_err(failed)?;
-            heads.remove(at);
-            break;
-        }
-    }
-    Ok(())
 }
 
 fn remove_unwritten(
