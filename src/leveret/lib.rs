@@ -7,6 +7,7 @@
 //! `docs/architecture.md` describes the crates.
 
 pub mod config;
+mod legacy;
 pub mod node;
 #[cfg(test)]
 mod tidy;

@@ -109,7 +109,7 @@ pub fn load(sources: &Sources<'_>) -> Result<Loaded, ConfigErrors> {
         problems.push(bad_value("environment", invalid));
     }
     if let (Some(base), None) = (&process.data_base, &sources.data_dir)
-        && let Err(expected) = super::data_dir::check_unambiguous(base)
+        && let Err(expected) = crate::legacy::data_dir::check_unambiguous(base)
     {
         let name = "RABBITMQ_MNESIA_BASE".to_owned();
         problems.push(ConfigError::Environment { name, expected });

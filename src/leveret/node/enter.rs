@@ -28,7 +28,7 @@ pub(super) async fn enter_cluster(
     if let Some(membership) = &identity.membership {
         own.set(membership, identity.incarnation);
         if !identity.level.is_served() {
-            super::legacy::check_conversion(config, &links, membership).await?;
+            crate::legacy::conversion::check_conversion(config, &links, membership).await?;
         }
         *hub.startup_stage.lock() = StartupStage::Disk;
     }

@@ -17,7 +17,6 @@ mod enter;
 #[cfg(test)]
 mod high_ids_test;
 pub mod identity;
-mod legacy;
 #[cfg(test)]
 mod limits_test;
 mod listeners;
@@ -63,10 +62,10 @@ use leveret_runtime::Supervisor;
 use leveret_shovel::{self as shovel, Shovels};
 use leveret_trace::{self as trace};
 
+pub use crate::legacy::conversion::ConversionError;
 pub use about::about;
 use definitions::{HttpObjects, configure_default_vhost, import_definitions, start_event_exchange};
 use identity::{DataDirectory, IdentityError, StoredIdentity};
-pub use legacy::ConversionError;
 use listeners::{BoundListeners, HttpServices, TlsServers};
 pub use membership::{join, leave};
 use options::{names, push_options, trace_options};

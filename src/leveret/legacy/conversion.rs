@@ -25,7 +25,7 @@ pub enum ConversionError {
 }
 
 /// Call this before the node writes to its data directory, so that its previous release can start again.
-pub(super) async fn check_conversion(
+pub(crate) async fn check_conversion(
     config: &Config,
     links: &PeerLinks,
     membership: &Membership,
