@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::ctl::client::{api_path, decode};
 use super::message::{api_request, no_queue};
+use super::peek_rewind::message_count;
 
 /// The arguments that select a message.
 #[derive(Debug, Args)]
@@ -36,9 +37,8 @@ pub fn change_by_key(
     let request = json!({"key": key, "delay": delay_ms});
     let body = api_request(config, "POST", &path, &request)?.into_body_if_found()?;
     let body = body.ok_or_else(|| no_queue(vhost, queue))?;
-    let count = decode::<ChangedMessages>(&body)?.messages;
-    let plural = if count == 1 { "" } else { "s" };
-    Ok(format!("{done} {count} message{plural}\n"))
+    let count = message_count(decode::<ChangedMessages>(&body)?.messages);
+    Ok(format!("{done} {count}\n"))
 }
 
 pub(super) fn parse_delay(text: &str) -> Result<u64, &'static str> {

@@ -103,7 +103,7 @@ fn time(ms: u64) -> String {
 }
 
 /// Formats a number of messages.
-fn message_count(count: u64) -> String {
+pub(super) fn message_count(count: u64) -> String {
     let plural = if count == 1 { "" } else { "s" };
     format!("{count} message{plural}")
 }

@@ -108,7 +108,8 @@ pub fn properties_json(raw: &RawProperties) -> Value {
         ("cluster_id", properties.cluster_id),
     ];
     for (key, text) in texts {
-        properties_json.extend(text.map(|text| (key.to_owned(), values::text_or_base64(&text))));
+        let text = text.map(|text| Value::from(values::text_or_base64(&text)));
+        properties_json.extend(text.map(|text| (key.to_owned(), text)));
     }
     let numbers = [
         ("delivery_mode", properties.delivery_mode.map(u64::from)),
@@ -205,10 +206,9 @@ pub fn encode_payload(whole: &[u8], format: PayloadFormat) -> (String, &'static 
 /// Renders a message in the format of RabbitMQ's API.
 pub fn row(got: &FetchedMessage, format: PayloadFormat) -> MessageRow {
     let (payload, encoding) = encode_payload(&got.body, format);
-    let text_or_base64 = |name: &[u8]| encode_payload(name, PayloadFormat::default()).0;
     MessageRow {
-        exchange: text_or_base64(&got.exchange),
-        routing_key: text_or_base64(&got.routing_key),
+        exchange: values::text_or_base64(&got.exchange),
+        routing_key: values::text_or_base64(&got.routing_key),
         redelivered: got.redelivered,
         properties: properties_json(&got.properties),
         payload,

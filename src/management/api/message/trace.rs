@@ -273,7 +273,7 @@ pub async fn search_local(api: &Api, vhost: &str, query: &TraceParameters) -> Va
 }
 
 fn item(event: &Event) -> Option<TraceEvent> {
-    let text = |bytes: &[u8]| text_or_base64(bytes).as_str().map(str::to_owned);
+    let text = |bytes: &[u8]| Some(text_or_base64(bytes));
     let kind = event.kind()?;
     let properties = event.properties().map(|raw| properties_json(&raw));
     let mut item = TraceEvent {

@@ -66,11 +66,8 @@ pub fn elements(value: &Value) -> std::slice::Iter<'_, Value> {
 }
 
 /// Returns the bytes as a string if they are UTF-8, and as base64 otherwise.
-pub fn text_or_base64(bytes: &[u8]) -> Value {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => Value::from(text),
-        Err(_) => Value::from(STANDARD.encode(bytes)),
-    }
+pub fn text_or_base64(bytes: &[u8]) -> String {
+    std::str::from_utf8(bytes).map_or_else(|_| STANDARD.encode(bytes), str::to_owned)
 }
 
 fn float(number: f64) -> Value {
@@ -92,8 +89,8 @@ fn value_to_json(value: &AMQPValue, void: &Value) -> Value {
             float(f64::from(decimal.value) / 10f64.powi(i32::from(decimal.scale)))
         }
         AMQPValue::ShortString(text) => Value::from(text.as_str()),
-        AMQPValue::LongString(text) => text_or_base64(text.as_bytes()),
-        AMQPValue::ByteArray(bytes) => text_or_base64(bytes.as_slice()),
+        AMQPValue::LongString(text) => text_or_base64(text.as_bytes()).into(),
+        AMQPValue::ByteArray(bytes) => text_or_base64(bytes.as_slice()).into(),
         AMQPValue::Timestamp(time) => Value::from(*time),
         AMQPValue::FieldArray(items) => {
             let items = items.as_slice().iter();
