@@ -5,8 +5,11 @@ use serde_json::Value;
 use crate::api::node::node_query::NodeQuery;
 
 pub fn replace_former_names(request: &mut NodeQuery) {
-    if let NodeQuery::Messages { asked, .. } = request
-        && let Some(state) = asked.get_mut("state").filter(|state| *state == "kept")
+    if let NodeQuery::Messages(query) = request
+        && let Some(state) = query
+            .asked
+            .get_mut("state")
+            .filter(|state| *state == "kept")
     {
         "retained".clone_into(state);
     }
@@ -14,7 +17,7 @@ pub fn replace_former_names(request: &mut NodeQuery) {
 
 pub fn add_former_names(request: &NodeQuery, response: &mut Value) {
     let (rows, names): (_, &[_]) = match request {
-        NodeQuery::Doctor { .. } => (
+        NodeQuery::Doctor(_) => (
             &mut response["findings"],
             &[
                 ("subject", "about"),

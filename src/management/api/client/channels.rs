@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 
 use super::connections;
 use crate::api::message::history::SampleRanges;
-use crate::api::node::node_query::NodeQuery;
+use crate::api::node::node_query::{ConsumersQuery, NodeQuery};
 use crate::api::node::peers::{self, ClientFilter, ClientKey};
 use crate::api::statistics::samples::{MESSAGES, SampledObject, messages};
 use crate::api::web::error::ApiError;
@@ -241,15 +241,18 @@ fn consumer_row(
 }
 
 /// Returns this node's consumers that match the filter, for one queue or for all.
-pub async fn consumers(api: &Api, filter: &ClientFilter, queue: Option<u64>) -> Vec<(u64, Value)> {
+pub async fn consumers(
+    api: &Api,
+    filter: &ClientFilter,
+    queue: Option<u64>,
+) -> Vec<(u64, ConsumerRow)> {
     let details = describe_connections(connections::clients(api, filter)).await;
     let mut rows = Vec::new();
     for (client, details) in &details {
         for channel in &details.channels {
             let consumers = channel.consumers.iter();
             let wanted = consumers.filter(|one| queue.is_none_or(|queue| one.queue.0 == queue));
-            let row = |one| json!(consumer_row(api, client, channel, one));
-            rows.extend(wanted.map(|one| (one.id.0, row(one))));
+            rows.extend(wanted.map(|one| (one.id.0, consumer_row(api, client, channel, one))));
         }
     }
     rows
@@ -260,13 +263,12 @@ async fn cluster_consumers(
     filter: &ClientFilter,
     queue: Option<QueueId>,
 ) -> Vec<ConsumerRow> {
-    let request = NodeQuery::Consumers {
+    let request = ConsumersQuery {
         filter: filter.clone(),
         queue: queue.map(|queue| queue.0),
     };
-    let responses = peers::query_all(context, &request).await.into_iter();
-    let rows = responses.filter_map(|(.., rows)| serde_json::from_value::<Vec<_>>(rows).ok());
-    rows.flatten().collect()
+    let responses = peers::ask_all(context, request).await.into_iter();
+    responses.flat_map(|(.., rows)| rows).collect()
 }
 
 /// Lists every consumer that the user may see.

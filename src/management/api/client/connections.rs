@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::api::message::history::SampleRanges;
-use crate::api::node::node_query::NodeQuery;
+use crate::api::node::node_query::{ConnectionAction, NodeQuery};
 use crate::api::node::peers::{self, ClientFilter, ClientKey, ClientKind};
 use crate::api::statistics::samples::{BYTES, SampledObject, bytes};
 use crate::api::web::auth::UserOrigin;
@@ -202,18 +202,16 @@ pub async fn bulk_action(context: &Context) -> HandlerResult {
     let (action, reason) = (&action, &reason);
     let requests = by_node.into_iter().map(|(node, keys)| async move {
         let sessions: Vec<u64> = keys.iter().map(|key| key.session.0).collect();
-        let request = NodeQuery::ActOnConnections {
+        let request = ConnectionAction {
             action: action.clone(),
             sessions,
             reason: reason.clone(),
         };
-        let done = peers::query_node(context, node, &request).await;
-        (keys, done)
+        (keys, peers::ask_node(context, node, request).await)
     });
     let mut count = 0;
     for (keys, done) in join_all(requests).await {
-        let done = done?;
-        for (_, key) in keys.iter().enumerate().filter(|(at, _)| done[*at] == true) {
+        for (key, _) in keys.iter().zip(done?).filter(|(_, existed)| *existed) {
             named.remove(&*key.name);
             count += 1;
         }
@@ -222,15 +220,11 @@ pub async fn bulk_action(context: &Context) -> HandlerResult {
 }
 
 /// Applies a bulk action to connections on this node. Returns for each whether it existed.
-pub fn apply_local_action(
-    api: &Api,
-    action: &str,
-    sessions: &[u64],
-    reason: Option<&str>,
-) -> Value {
+pub fn act_locally(api: &Api, request: &ConnectionAction) -> Vec<bool> {
+    let reason = request.reason.as_deref();
     let act = |session: &u64| {
         let client = api.node.clients.get(SessionId(*session))?;
-        match action {
+        match request.action.as_str() {
             "close" => client.close(reason.unwrap_or(DEFAULT_CLOSE_REASON)),
             "block" => client.hold(Some(reason.unwrap_or(DEFAULT_BLOCK_REASON).to_owned())),
             "unblock" => client.hold(None),
@@ -238,10 +232,8 @@ pub fn apply_local_action(
         }
         Some(())
     };
-    sessions
-        .iter()
-        .map(|session| act(session).is_some())
-        .collect()
+    let sessions = request.sessions.iter();
+    sessions.map(|session| act(session).is_some()).collect()
 }
 
 pub async fn list_for_user(context: &Context, user: &str) -> HandlerResult {

@@ -2,28 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
-use serde_json::{Value, json};
-
 use super::findings::{Finding, FindingKind, Severity};
 use leveret_base::SetId;
 use leveret_control::Cluster;
 
 /// One node's checksums: the set, the index and the value of each.
-type NodeChecksums = Vec<(u32, u64, u64)>;
+pub type NodeChecksums = Vec<(u32, u64, u64)>;
 
 /// Returns this node's checksums for its report.
-pub fn local_checksums(cluster: &Cluster) -> Value {
+pub fn local_checksums(cluster: &Cluster) -> NodeChecksums {
     let checksums = cluster.reports().state_checksums();
     let checksums = checksums.map(|(set, checksum)| (set.0, checksum.index, checksum.value));
-    json!(checksums.collect::<NodeChecksums>())
+    checksums.collect()
 }
 
 /// Returns a finding for each set whose replicas differ. Takes the name and the reported checksums of each node.
-pub fn findings<'a>(reports: impl Iterator<Item = (String, &'a Value)>) -> Vec<Finding> {
+pub fn findings<'a>(reports: impl Iterator<Item = (String, &'a NodeChecksums)>) -> Vec<Finding> {
     let mut nodes_by_value: BTreeMap<(u32, u64), BTreeMap<u64, Vec<String>>> = BTreeMap::new();
     for (node, checksums) in reports {
-        for (set, index, value) in NodeChecksums::deserialize(checksums).unwrap_or_default() {
+        for &(set, index, value) in checksums {
             let at_index = nodes_by_value.entry((set, index)).or_default();
             at_index.entry(value).or_default().push(node.clone());
         }
@@ -69,16 +66,16 @@ fn finding(set: SetId, index: u64, groups: impl Iterator<Item = Vec<String>>) ->
 mod test {
     use super::*;
 
-    fn compare(reports: &[(&str, Value)]) -> Vec<Finding> {
+    fn compare(reports: &[(&str, NodeChecksums)]) -> Vec<Finding> {
         findings(reports.iter().map(|(node, all)| (node.to_string(), all)))
     }
 
     #[test]
     fn checksums_of_other_sets_and_entries_are_not_compared() {
         let reports = [
-            ("a", json!([[1, 5, u64::MAX], [1, 9, 2], [2, 5, 3]])),
-            ("b", json!([[1, 5, u64::MAX], [1, 8, 4]])),
-            ("older", Value::Null),
+            ("a", vec![(1, 5, u64::MAX), (1, 9, 2), (2, 5, 3)]),
+            ("b", vec![(1, 5, u64::MAX), (1, 8, 4)]),
+            ("older", Vec::new()),
         ];
         assert_eq!(compare(&reports), []);
     }
@@ -86,9 +83,9 @@ mod test {
     #[test]
     fn node_is_blamed_only_if_most_replicas_agree() {
         let reports = [
-            ("a", json!([[0, 5, 7], [0, 9, 7], [4, 3, 1]])),
-            ("b", json!([[0, 5, 8], [0, 9, 8], [4, 3, 2]])),
-            ("c", json!([[0, 9, 8]])),
+            ("a", vec![(0, 5, 7), (0, 9, 7), (4, 3, 1)]),
+            ("b", vec![(0, 5, 8), (0, 9, 8), (4, 3, 2)]),
+            ("c", vec![(0, 9, 8)]),
         ];
         let [topology, set] = &compare(&reports)[..] else {
             panic!("{:?}", compare(&reports))

@@ -29,18 +29,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::Instant;
 
 use self::findings::{
     Certificate, FailedShovel, Finding, GROWTH_MIN, GrowingQueue, NodeFacts, StuckChannel,
 };
 pub use self::findings::{FindingKind, Severity, StopObstacle};
+pub use self::survey::MemberReport;
 use self::survey::Survey;
 pub use self::trends::Trends;
 use crate::api::web::error::ApiError;
-use crate::api::web::json::elements;
 use crate::api::{Api, ApiResponse, Context, HandlerResult, leads};
 use leveret_api_types::doctor::{DoctorReport, OutageSummary};
 use leveret_api_types::shovels::ShovelRowState;
@@ -194,12 +193,9 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
     found.extend(links::setting_findings(api));
     let checksums = reports
         .iter()
-        .map(|(node, report)| (cluster.reports().name_of(*node), &report["checksums"]));
+        .map(|(node, report)| (cluster.reports().name_of(*node), &report.checksums));
     found.extend(divergence::findings(checksums));
-    let node_findings = reports
-        .values()
-        .flat_map(|report| elements(&report["findings"]));
-    found.extend(node_findings.filter_map(|one| Finding::deserialize(one).ok()));
+    found.extend(reports.into_values().flat_map(|report| report.findings));
     // A node's own finding about a replica has more detail.
     let mut voters = findings::unusable_voters(&facts);
     voters.retain(|voter| {
@@ -220,13 +216,13 @@ async fn examine(api: &Arc<Api>, threshold: Duration) -> Report {
 }
 
 /// Builds this node's report: its release, feature level, leaders, voters, checksums and findings.
-pub async fn local_report(api: &Api, threshold: Duration) -> Value {
+pub async fn local_report(api: &Api, threshold: Duration) -> MemberReport {
     let cluster = &api.node.cluster;
     let supported_level = match cluster.handle_request(PeerRequest::Level).await {
         PeerResponse::Level(supported_level) => supported_level,
         _ => ClusterLevel::FIRST,
     };
-    let (mut leaders, mut voters) = (serde_json::Map::new(), serde_json::Map::new());
+    let (mut leaders, mut voters) = (BTreeMap::new(), BTreeMap::new());
     let (mut lagging, mut changing) = (Vec::new(), Vec::new());
     for replica in cluster.reports().replicas() {
         let is_current = replica.has_caught_up_once
@@ -234,12 +230,12 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
             && !replica.is_receiving;
         lagging.extend((!is_current).then_some(replica.set.0));
         changing.extend((replica.leading && !replica.members_settled).then_some(replica.set.0));
-        let (set, leader) = (replica.set.to_string(), replica.leader);
+        let (set, leader) = (replica.set.0, replica.leader);
         if replica.leading {
             let ids = replica.voters.iter().map(|node| node.0);
-            voters.insert(set.clone(), ids.collect());
+            voters.insert(set, ids.collect::<Vec<_>>());
         }
-        leaders.insert(set, json!(leader.map(|leader| leader.0)));
+        leaders.insert(set, leader.map(|leader| leader.0));
     }
     let facts = collect_node_facts(api, threshold).await;
     let findings = [
@@ -261,19 +257,20 @@ pub async fn local_report(api: &Api, threshold: Duration) -> Value {
         links::relay_findings(api),
     ]
     .concat();
-    json!({
-        "release": env!("CARGO_PKG_VERSION"),
-        "knows": supported_level.0,
-        "leaders": leaders,
-        "voters": voters,
-        "lagging": lagging,
-        "changing": changing,
-        "relayed": Vec::from_iter(cluster.monitor().health().relayed().keys().map(|node| node.0)),
-        "holds_level": cluster.membership().holds_level(),
-        "checksums": divergence::local_checksums(cluster),
-        "findings": findings,
-        "held": scheduling::held_queues(cluster),
-    })
+    let relayed = Vec::from_iter(cluster.monitor().health().relayed().keys().map(|id| id.0));
+    MemberReport {
+        release: env!("CARGO_PKG_VERSION").to_owned(),
+        max_level: supported_level.0,
+        leaders,
+        voters,
+        lagging,
+        changing,
+        relayed,
+        holds_level: cluster.membership().holds_level(),
+        checksums: divergence::local_checksums(cluster),
+        findings,
+        held: scheduling::held_queues(cluster),
+    }
 }
 
 async fn collect_node_facts(api: &Api, threshold: Duration) -> NodeFacts {

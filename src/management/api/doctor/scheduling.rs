@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
-use serde_json::Value;
 
+use super::MemberReport;
 use super::findings::{self, Finding, FullDisk, QueueList, UnavailableSet, UnusedOption};
 use crate::api::node::balance::failover_name;
 use crate::api::queue::queue_stats::is_held;
@@ -32,12 +32,14 @@ pub(super) struct SchedulingWatch(Mutex<QueueScan>);
 
 impl SchedulingWatch {
     /// Returns the findings about scheduling. Each node's report has the result of [`held_queues`] under `held`.
-    pub fn findings(&self, cluster: &Cluster, reports: &BTreeMap<NodeId, Value>) -> Vec<Finding> {
+    pub fn findings(
+        &self,
+        cluster: &Cluster,
+        reports: &BTreeMap<NodeId, MemberReport>,
+    ) -> Vec<Finding> {
         let mut scan = self.scan(cluster);
-        let held = reports
-            .values()
-            .filter_map(|report| report["held"].as_array());
-        let held: BTreeSet<u64> = held.flatten().filter_map(Value::as_u64).collect();
+        let held = reports.values().flat_map(|report| &report.held);
+        let held: BTreeSet<u64> = held.copied().collect();
         for queue in held {
             cluster.topology().read(|topology| {
                 let Some(record) = topology.queue_by_id(QueueId(queue)) else {

@@ -1,23 +1,42 @@
 //! Gathers the reports of all nodes, and derives the facts about the whole cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
 
-use super::findings::{ClusterFacts, ClusterMember, MemberFacts, SetFacts};
+use super::divergence::NodeChecksums;
+use super::findings::{ClusterFacts, ClusterMember, Finding, MemberFacts, SetFacts};
 use super::{Api, local_report};
-use crate::api::node::node_query::NodeQuery;
-use crate::api::web::json::elements;
+use crate::api::node::node_query::{DoctorQuery, NodeQuery, Query};
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_topology::{Layout, NodeRecord};
+
+/// What a node reports to the node that examines the cluster. Nodes, sets and queues appear as their IDs.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberReport {
+    pub release: String,
+    #[serde(rename = "knows")]
+    pub max_level: u8,
+    pub leaders: BTreeMap<u32, Option<u64>>,
+    /// The voters of each set that the node leads.
+    pub voters: BTreeMap<u32, Vec<u64>>,
+    pub lagging: Vec<u32>,
+    pub changing: Vec<u32>,
+    pub relayed: Vec<u64>,
+    pub holds_level: bool,
+    pub checksums: NodeChecksums,
+    pub findings: Vec<Finding>,
+    pub held: Vec<u64>,
+}
 
 /// The state of the cluster at one moment.
 pub struct Survey {
     pub facts: ClusterFacts,
     /// The [`local_report`] of each node that has responded.
-    pub reports: BTreeMap<NodeId, Value>,
+    pub reports: BTreeMap<NodeId, MemberReport>,
     pub nodes: Vec<NodeRecord>,
     pub layout: Layout,
 }
@@ -36,43 +55,33 @@ pub async fn take(api: &Arc<Api>, threshold: Duration) -> Survey {
     let others: Vec<NodeId> = others
         .filter(|node| !unreachable.contains_key(node))
         .collect();
-    let request = NodeQuery::Doctor {
+    let request = NodeQuery::from(DoctorQuery {
         threshold: threshold.as_secs(),
-    };
+    });
     let peer_requests = cluster.ask_peers(&request, Some(&others));
     let (local, responses) = tokio::join!(local_report(api, threshold), peer_requests);
     let mut reports = BTreeMap::from([(cluster.node(), local)]);
-    reports.extend(
-        responses
-            .into_iter()
-            .filter_map(|response| Some((response.node, response.answer?))),
-    );
+    let decoded = responses
+        .into_iter()
+        .filter_map(|peer| Some((peer.node, DoctorQuery::decode(peer.answer?)?)));
+    reports.extend(decoded);
     let member_facts = |node: NodeId| match reports.get(&node) {
         _ if stalled.contains(&node) => MemberFacts::Unreachable(None),
         None => MemberFacts::Unreachable(unreachable.get(&node).copied()),
-        Some(reports) => parse_member_facts(reports).unwrap_or(MemberFacts::Unreachable(None)),
+        Some(report) => reachable_member(report),
     };
     // Prefer the voters that the Raft leader reports, because the topology record may be ahead of the actual membership.
     let voters_from_leader = |set: SetId| {
-        let mut lists = reports.values();
-        let list = lists.find_map(|reports| reports["voters"][set.to_string()].as_array())?;
-        Some(list.iter().filter_map(Value::as_u64).map(NodeId).collect())
+        let voters = reports.values().find_map(|one| one.voters.get(&set.0))?;
+        Some(voters.iter().copied().map(NodeId).collect())
     };
-    let is_changing = |set: SetId| {
-        reports
-            .values()
-            .any(|report| sets_in(&report["changing"]).contains(&set))
-    };
-    let holders = reports
-        .iter()
-        .filter(|(_, report)| report["holds_level"] == true);
+    let is_changing = |set: SetId| reports.values().any(|one| one.changing.contains(&set.0));
+    let holders = reports.iter().filter(|(_, report)| report.holds_level);
     let level_holders = holders
         .map(|(node, _)| cluster.reports().name_of(*node))
         .collect();
     let cut_links = reports.iter().flat_map(|(node, report)| {
-        let relayed = elements(&report["relayed"])
-            .filter_map(Value::as_u64)
-            .map(NodeId);
+        let relayed = report.relayed.iter().copied().map(NodeId);
         relayed.map(|other| (other.min(*node), other.max(*node)))
     });
     let cut_links = cut_links.collect();
@@ -129,28 +138,12 @@ pub async fn take(api: &Arc<Api>, threshold: Duration) -> Survey {
     }
 }
 
-/// Reads a list of set IDs.
-fn sets_in(list: &Value) -> BTreeSet<SetId> {
-    let ids = elements(list);
-    ids.filter_map(|id| u32::try_from(id.as_u64()?).ok())
-        .map(SetId)
-        .collect()
-}
-
-/// Parses a node's report.
-fn parse_member_facts(report: &Value) -> Option<MemberFacts> {
-    let leader = |(set, leader): (&String, &Value)| {
-        let set = SetId(set.parse().ok()?);
-        Some((set, leader.as_u64().map(NodeId)))
-    };
-    Some(MemberFacts::Reachable {
-        release: report["release"].as_str()?.to_owned(),
-        max_level: ClusterLevel(u8::try_from(report["knows"].as_u64()?).ok()?),
-        leaders: report["leaders"]
-            .as_object()?
-            .iter()
-            .filter_map(leader)
-            .collect(),
-        lagging: sets_in(&report["lagging"]),
-    })
+fn reachable_member(report: &MemberReport) -> MemberFacts {
+    let leader = |(set, node): (&u32, &Option<u64>)| (SetId(*set), node.map(NodeId));
+    MemberFacts::Reachable {
+        release: report.release.clone(),
+        max_level: ClusterLevel(report.max_level),
+        leaders: report.leaders.iter().map(leader).collect(),
+        lagging: report.lagging.iter().copied().map(SetId).collect(),
+    }
 }

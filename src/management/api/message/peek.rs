@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::messages::{PayloadFormat, row};
 use crate::api::client::channels;
 use crate::api::link::shovels;
-use crate::api::node::node_query::NodeQuery;
+use crate::api::node::node_query::{MessagesQuery, NodeQuery, Query};
 use crate::api::node::peers;
 use crate::api::web::error::ApiError;
 use crate::api::web::request::number;
@@ -41,12 +41,20 @@ type PeekParameters = HashMap<String, String>;
 /// A page of one partition, as nodes exchange it.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct PartPage {
+pub struct PartPage {
     items: Vec<BrowsedMessage>,
     /// The number of messages that were skipped or scanned.
     passed: u64,
     ended: bool,
     unreadable: u64,
+}
+
+/// A node's response to a [`MessagesQuery`]: the reason for a failure if the node knows it, or the page.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum PartResponse {
+    Failed(Option<String>),
+    Page(PartPage),
 }
 
 fn parse_state(query: &PeekParameters, since: Timestamp) -> Result<MessageState, ApiError> {
@@ -190,11 +198,11 @@ async fn read_part(
         let page = local_page(&context.api, set, record.id, query).await;
         return page.map_err(unavailable);
     }
-    let request = NodeQuery::Messages {
+    let request = NodeQuery::from(MessagesQuery {
         set: set.0,
         queue: record.id.0,
         asked: query.clone(),
-    };
+    });
     let unreachable = cluster.monitor().unreachable_nodes();
     let mut members = cluster.topology().read(|topology| {
         let set = topology.members().set(set);
@@ -204,24 +212,19 @@ async fn read_part(
     let mut reason = None;
     for member in members {
         let reply = peers::query_peer(context, member, &request).await;
-        if let Some(Value::String(text)) = reply {
-            reason = Some(text);
-        } else if let Some(Ok(page)) = reply.map(serde_json::from_value::<PartPage>) {
-            return Ok(page);
+        match reply.and_then(MessagesQuery::decode) {
+            Some(PartResponse::Page(page)) => return Ok(page),
+            Some(PartResponse::Failed(text)) => reason = text.or(reason),
+            None => {}
         }
     }
     Err(unavailable(reason))
 }
 
-/// Reads a page from a local partition for a peer. On failure, it returns the reason or null.
-pub async fn read_local_part(
-    api: &Api,
-    set: SetId,
-    queue: QueueId,
-    query: &PeekParameters,
-) -> Value {
-    let page = local_page(api, set, queue, query).await;
-    page.map_or_else(|reason| json!(reason), |page| json!(page))
+/// Reads a page from a local partition for a peer.
+pub async fn read_local_part(api: &Api, query: &MessagesQuery) -> PartResponse {
+    let page = local_page(api, SetId(query.set), QueueId(query.queue), &query.asked).await;
+    page.map_or_else(PartResponse::Failed, PartResponse::Page)
 }
 
 async fn local_page(

@@ -7,11 +7,11 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::messages::properties_json;
 use super::timeline;
-use crate::api::node::node_query::NodeQuery;
+use crate::api::node::node_query::TraceSearch;
 use crate::api::node::peers;
 use crate::api::web::error::ApiError;
 use crate::api::web::json::text_or_base64;
@@ -218,13 +218,13 @@ async fn gather(
         let remaining = count - found.items.len();
         query.insert("since".to_owned(), since.to_string());
         query.insert("count".to_owned(), remaining.to_string());
-        let request = NodeQuery::Trace {
+        let request = TraceSearch {
             vhost: vhost.to_owned(),
             asked: query.clone(),
         };
         let (mut page, mut horizon) = (Vec::new(), None::<u64>);
-        for (_, name, response) in peers::query_all(context, &request).await {
-            let response: TracePage = serde_json::from_value(response).unwrap_or_default();
+        for (_, name, response) in peers::ask_all(context, request).await {
+            let response = response.unwrap_or_default();
             horizon = horizon.into_iter().chain(response.next).min();
             for mut event in response.items {
                 event.node = Some(name.clone());
@@ -257,18 +257,14 @@ async fn gather(
 }
 
 /// Searches this node's trace.
-pub async fn search_local(api: &Api, vhost: &str, query: &TraceParameters) -> Value {
-    let Ok(criteria) = parse_query(vhost, query) else {
-        return Value::Null;
-    };
+pub async fn search_local(api: &Api, search: &TraceSearch) -> Option<TracePage> {
+    let criteria = parse_query(&search.vhost, &search.asked).ok()?;
     let trace = std::sync::Arc::clone(&api.node.trace);
     let page = tokio::task::spawn_blocking(move || trace.read(&criteria)).await;
-    page.map_or(Value::Null, |page| {
-        json!(TracePage {
-            items: page.events.iter().filter_map(item).collect(),
-            next: page.next.map(|next| next.0),
-            incomplete: false
-        })
+    page.ok().map(|page| TracePage {
+        items: page.events.iter().filter_map(item).collect(),
+        next: page.next.map(|next| next.0),
+        incomplete: false,
     })
 }
 

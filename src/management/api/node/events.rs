@@ -14,10 +14,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::Instant;
 
-use super::node_query::NodeQuery;
+use super::node_query::{EventsQuery, NodeQuery, Query};
 use crate::api::web::error::ApiError;
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use crate::recent::{RecentBuffer, RecentCursor, RecentItems};
@@ -245,18 +245,17 @@ pub async fn record_events(api: &Arc<Api>) {
 
 /// Initialises the history with the longest one that a peer has.
 async fn copy_from_peers(api: &Api) {
-    let responses = api.node.cluster.ask_peers(&NodeQuery::Events, None).await;
-    let histories = responses
-        .into_iter()
-        .filter_map(|response| Vec::<ClusterEvent>::deserialize(response.answer?).ok());
+    let request = NodeQuery::from(EventsQuery {});
+    let responses = api.node.cluster.ask_peers(&request, None).await.into_iter();
+    let histories = responses.filter_map(|response| EventsQuery::decode(response.answer?));
     for event in histories.max_by_key(Vec::len).unwrap_or_default() {
         api.events.add(event);
     }
 }
 
 /// Returns all events that this node has recorded.
-pub fn local_events(api: &Api) -> Value {
-    json!(api.events.0.all().items)
+pub fn local_events(api: &Api) -> Vec<ClusterEvent> {
+    api.events.0.all().items
 }
 
 /// `GET /api/leveret/events?after=&wait=&count=`

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::node_query::NodeQuery;
+use super::node_query::{AlarmsQuery, NodeQuery, Query};
 use super::peers;
 use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::list;
@@ -162,18 +163,25 @@ fn local_leaderless_sets(api: &Api) -> Vec<u32> {
     leaderless.map(|(set, _)| set.0).collect()
 }
 
+/// An alarm that a node has raised.
+#[derive(Serialize, Deserialize)]
+pub struct AlarmRow {
+    node: String,
+    resource: String,
+}
+
 /// This node's alarms.
-pub fn local_alarm_rows(api: &Api) -> Vec<Value> {
-    let node = &api.names.node;
-    let exhausted = api.node.alarms.own().raised_names();
-    exhausted
-        .map(|resource| json!({"node": node, "resource": resource}))
-        .collect()
+pub fn local_alarm_rows(api: &Api) -> Vec<AlarmRow> {
+    let row = |resource: &str| AlarmRow {
+        node: api.names.node.clone(),
+        resource: resource.to_owned(),
+    };
+    api.node.alarms.own().raised_names().map(row).collect()
 }
 
 /// Polls the other nodes for their alarms while the controller does not report them, until the node stops.
 pub async fn watch_alarms(api: &Api) {
-    let node = &api.node;
+    let (node, request) = (&api.node, NodeQuery::from(AlarmsQuery {}));
     loop {
         tokio::select! {
             () = tokio::time::sleep(ALARM_POLL_INTERVAL) => {}
@@ -182,10 +190,10 @@ pub async fn watch_alarms(api: &Api) {
         if node.cluster.load().summary().is_some() {
             continue;
         }
-        let responses = node.cluster.ask_peers(&NodeQuery::Alarms, None).await;
+        let responses = node.cluster.ask_peers(&request, None).await;
         let active = responses.into_iter().filter_map(|peer| {
-            let rows: Vec<Value> = serde_json::from_value(peer.answer?).ok()?;
-            let has = |resource: &str| rows.iter().any(|row| row["resource"] == resource);
+            let rows = AlarmsQuery::decode(peer.answer?)?;
+            let has = |resource: &str| rows.iter().any(|row| row.resource == resource);
             let alarm = Alarm {
                 memory: has("memory"),
                 disk: has("disk"),
@@ -200,7 +208,8 @@ pub async fn watch_alarms(api: &Api) {
 }
 
 pub async fn alarms(context: &Context) -> HandlerResult {
-    let active = peers::query_rows(context, &NodeQuery::Alarms).await;
+    let responses = peers::ask_all(context, AlarmsQuery {}).await.into_iter();
+    let active: Vec<AlarmRow> = responses.flat_map(|(.., rows)| rows).collect();
     fail_if_any(&active, "There are alarms in effect in the cluster")
 }
 
@@ -209,7 +218,7 @@ pub async fn local_alarms(context: &Context) -> HandlerResult {
     fail_if_any(&active, "There are alarms in effect on the node")
 }
 
-fn fail_if_any(active: &[Value], reason: &str) -> HandlerResult {
+fn fail_if_any(active: &[AlarmRow], reason: &str) -> HandlerResult {
     match active.is_empty() {
         true => ok(json!({})),
         false => failed(reason, json!({"alarms": active})),

@@ -6,10 +6,11 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::node_query::{LogQuery, NodeQuery};
+use super::node_query::{LogLevelChange, LogQuery};
 use super::peers;
 use crate::api::web::error::ApiError;
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
@@ -25,6 +26,20 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const POLL_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Log levels, least severe first.
 const LEVELS: [&str; 4] = ["debug", "info", "warning", "error"];
+
+/// The response of `GET /api/leveret/log`, and a node's response to a [`LogQuery`].
+#[derive(Serialize, Deserialize)]
+pub struct LogPage {
+    items: Vec<Value>,
+    next: String,
+    missed: u64,
+}
+
+/// The result of a change of the log level. On failure, `refused` gives the reason.
+#[derive(Serialize, Deserialize)]
+pub struct LevelResult {
+    refused: Option<String>,
+}
 
 /// A parsed log line.
 #[derive(Debug, PartialEq, Eq)]
@@ -71,7 +86,7 @@ fn severity(level: &str) -> usize {
 }
 
 /// Returns this node's matching log lines. If there are none, waits up to `wait_ms` for one.
-pub async fn local_lines(api: &Api, query: &LogQuery) -> Value {
+pub async fn local_lines(api: &Api, query: &LogQuery) -> LogPage {
     let min_severity = severity(&query.level);
     let wanted = query.text.as_deref().unwrap_or_default();
     let count = usize::try_from(query.count).unwrap_or(usize::MAX);
@@ -98,11 +113,11 @@ pub async fn local_lines(api: &Api, query: &LogQuery) -> Value {
                 let LogLine { level, text } = parse_line(&line.text);
                 json!({"time": line.at.0, "level": level, "text": text})
             });
-            return json!({
-                "items": items.collect::<Value>(),
-                "next": news.cursor.to_string(),
-                "missed": missed,
-            });
+            return LogPage {
+                items: items.collect(),
+                next: news.cursor.to_string(),
+                missed,
+            };
         }
         mark = Some(news.cursor);
     }
@@ -136,38 +151,35 @@ pub async fn get_log(context: &Context) -> HandlerResult {
         let remaining = deadline
             .saturating_duration_since(Instant::now())
             .min(POLL_WAIT_MAX);
-        let query = NodeQuery::Log(LogQuery {
+        let query = LogQuery {
             level: level.to_owned(),
             text: request.parameter("text").map(str::to_owned),
             count,
             after: after.clone(),
             wait_ms: u64::try_from(remaining.as_millis()).unwrap_or_default(),
-        });
+        };
         let mut response = tokio::select! {
-            response = peers::query_node(context, node, &query) => response?,
+            response = peers::ask_node(context, node, query) => response?,
             () = supervisor.stopping() => return Err(ApiError::unavailable("The node is stopping.")),
         };
-        missed += response["missed"].as_u64().unwrap_or_default();
-        let has_items = response["items"]
-            .as_array()
-            .is_some_and(|items| !items.is_empty());
-        if has_items || Instant::now() >= deadline {
-            response["missed"] = missed.into();
-            return Ok(ApiResponse::Json(response));
+        missed += response.missed;
+        if !response.items.is_empty() || Instant::now() >= deadline {
+            response.missed = missed;
+            return Ok(ApiResponse::Json(json!(response)));
         }
-        after = response["next"].as_str().map(str::to_owned);
+        after = Some(response.next);
     }
 }
 
-/// Sets this node's log level. On failure, `refused` in the result gives the reason.
-pub async fn set_local_level(api: &Api, level: String) -> Value {
-    match api.host.execute(ProcessCommand::LogLevel(level)).await {
-        Ok(()) => json!({"refused": null}),
-        Err(ProcessError::Refused(expected)) => {
-            json!({"refused": format!("level expects {expected}")})
-        }
-        Err(error) => json!({"refused": error.to_string()}),
-    }
+/// Sets this node's log level.
+pub async fn set_local_level(api: &Api, change: &LogLevelChange) -> LevelResult {
+    let command = ProcessCommand::LogLevel(change.level.clone().unwrap_or_default());
+    let refused = match api.host.execute(command).await {
+        Ok(()) => None,
+        Err(ProcessError::Refused(expected)) => Some(format!("level expects {expected}")),
+        Err(error) => Some(error.to_string()),
+    };
+    LevelResult { refused }
 }
 
 /// `PUT /api/leveret/log/level` with `{"level": LEVEL, "node": NAME}`. The level applies until the node restarts or reloads its
@@ -179,10 +191,9 @@ pub async fn set_level(context: &Context) -> HandlerResult {
         Some(name) => peers::node_named(context, &name)?,
         None => context.node().cluster.node(),
     };
-    let query = NodeQuery::LogLevel {
-        level: body.text("level")?,
-    };
-    match peers::query_node(context, node, &query).await?["refused"].as_str() {
+    let level = body.text("level")?;
+    let result = peers::ask_node(context, node, LogLevelChange { level }).await?;
+    match result.refused {
         None => Ok(ApiResponse::NoContent),
         Some(reason) => Err(ApiError::bad_request(reason)),
     }

@@ -1,14 +1,71 @@
 //! The management API's requests to other nodes. Nodes of different releases exchange them, so their JSON must not change. A field that
 //! an earlier release leaves out has a default.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use leveret_control::peer::control::PeerService;
 use leveret_control::{JsonEncoding, ServiceRequest};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
 
 use super::peers::ClientFilter;
-use crate::api::message::history::SampleRanges;
+use super::{events, health, log, overview};
+use crate::api::doctor::MemberReport;
+use crate::api::message::{history::SampleRanges, peek::PartResponse};
+use leveret_api_types::rows::{ConsumerRow, NodeReport};
+use leveret_api_types::{sets::ReplicaStatus, trace::TracePage};
+use leveret_pubsub::push::DeliveryStats;
+
+/// A [`NodeQuery`] with its own type of response.
+pub trait Query: Into<NodeQuery> {
+    type Response: Serialize + DeserializeOwned;
+
+    fn decode(response: Value) -> Option<Self::Response> {
+        serde_json::from_value(response).ok()
+    }
+}
+
+/// Declares each [`Query`]: its variant of [`NodeQuery`], its name, its fields and its response.
+macro_rules! queries {
+    ($($(#[$doc:meta])* $variant:ident: $name:ident { $($(#[$meta:meta])* $field:ident: $kind:ty),* $(,)? } -> $response:ty;)*) => {$(
+        $(#[$doc])*
+        #[derive(Debug, Serialize, Deserialize)]
+        pub struct $name { $($(#[$meta])* pub $field: $kind),* }
+
+        impl From<$name> for NodeQuery {
+            fn from(query: $name) -> Self { Self::$variant(query) }
+        }
+
+        impl Query for $name { type Response = $response; }
+    )*};
+}
+
+queries! {
+    Consumers: ConsumersQuery { #[serde(default)] filter: ClientFilter, queue: Option<u64> } -> Vec<ConsumerRow>;
+    /// The number of connections that have published to a queue.
+    Publishers: PublishersQuery { queue: u64 } -> u64;
+    /// A page of a partition's messages, selected by the client's query parameters.
+    Messages: MessagesQuery { set: u32, queue: u64, asked: HashMap<String, String> } -> PartResponse;
+    Trace: TraceSearch { vhost: String, asked: HashMap<String, String> } -> Option<TracePage>;
+    /// The response says for each session whether it existed.
+    ActOnConnections: ConnectionAction { action: String, sessions: Vec<u64>, reason: Option<String> } -> Vec<bool>;
+    Node: ReportQuery { #[serde(default)] memory: bool, #[serde(default)] ranges: SampleRanges } -> NodeReport;
+    Overview: OverviewQuery {
+        #[serde(default)] ranges: SampleRanges,
+        /// Restricts the numbers of connections, channels and consumers.
+        #[serde(default, skip_serializing_if = "Option::is_none")] vhosts: Option<BTreeSet<String>>,
+    } -> overview::NodeOverview;
+    /// Each row is a vhost, a subscription's key and its creation time.
+    Subscriptions: SubscriptionsQuery { rows: Vec<(String, String, u64)> } -> Vec<Option<DeliveryStats>>;
+    Alarms: AlarmsQuery {} -> Vec<health::AlarmRow>;
+    Replicas: ReplicasQuery {} -> Vec<ReplicaStatus>;
+    Events: EventsQuery {} -> Vec<events::ClusterEvent>;
+    /// The fields are the parameters of `GET /api/leveret/log`.
+    Log: LogQuery { level: String, text: Option<String>, count: u64, after: Option<String>, wait_ms: u64 } -> log::LogPage;
+    LogLevel: LogLevelChange { level: Option<String> } -> log::LevelResult;
+    /// `threshold` is the number of seconds after which a queue counts as stalled. Nodes of 0.5.0 name it `patience`.
+    Doctor: DoctorQuery { #[serde(rename = "patience")] threshold: u64 } -> MemberReport;
+}
 
 /// A request for one node's data, or for an action on that node. [`super::peers`] sends and answers it.
 #[derive(Debug, Serialize, Deserialize)]
@@ -16,54 +73,24 @@ use crate::api::message::history::SampleRanges;
 pub enum NodeQuery {
     Connections(ClientQuery),
     Channels(ClientQuery),
-    Consumers {
-        #[serde(default)]
-        filter: ClientFilter,
-        queue: Option<u64>,
-    },
+    Consumers(ConsumersQuery),
     /// The consumers by their IDs.
     Holders {
         #[serde(default)]
         filter: ClientFilter,
         queue: Option<u64>,
     },
-    /// The number of connections that have published to a queue.
-    Publishers {
-        queue: u64,
-    },
-    /// A page of a partition's messages, selected by the client's query parameters.
-    Messages {
-        set: u32,
-        queue: u64,
-        asked: HashMap<String, String>,
-    },
-    Trace {
-        vhost: String,
-        asked: HashMap<String, String>,
-    },
+    Publishers(PublishersQuery),
+    Messages(MessagesQuery),
+    Trace(TraceSearch),
     Close {
         session: u64,
         reason: String,
     },
     #[serde(rename = "act on connections")]
-    ActOnConnections {
-        action: String,
-        sessions: Vec<u64>,
-        reason: Option<String>,
-    },
-    Node {
-        #[serde(default)]
-        memory: bool,
-        #[serde(default)]
-        ranges: SampleRanges,
-    },
-    Overview {
-        #[serde(default)]
-        ranges: SampleRanges,
-        /// Restricts the numbers of connections, channels and consumers.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        vhosts: Option<std::collections::BTreeSet<String>>,
-    },
+    ActOnConnections(ConnectionAction),
+    Node(ReportQuery),
+    Overview(OverviewQuery),
     Vhosts {
         vhost: Option<String>,
         #[serde(default)]
@@ -81,10 +108,7 @@ pub enum NodeQuery {
         #[serde(default)]
         ranges: SampleRanges,
     },
-    /// Each row is a vhost, a subscription's key and its creation time.
-    Subscriptions {
-        rows: Vec<(String, String, u64)>,
-    },
+    Subscriptions(SubscriptionsQuery),
     #[serde(rename = "clear auth cache")]
     ClearAuthCache,
     #[serde(rename = "protocol details")]
@@ -99,25 +123,18 @@ pub enum NodeQuery {
         #[serde(default)]
         reset: bool,
     },
-    Alarms,
+    Alarms(AlarmsQuery),
     Sets,
-    Replicas,
+    Replicas(ReplicasQuery),
     Tier {
         request: super::tier::TierRequest,
     },
     Configuration,
-    Events,
+    Events(EventsQuery),
     Log(LogQuery),
     #[serde(rename = "log level")]
-    LogLevel {
-        level: Option<String>,
-    },
-    /// `threshold` is the number of seconds after which a queue counts as stalled.
-    Doctor {
-        // The name that nodes of 0.5.0 use.
-        #[serde(rename = "patience")]
-        threshold: u64,
-    },
+    LogLevel(LogLevelChange),
+    Doctor(DoctorQuery),
     Shovels,
     #[serde(rename = "ended shovels")]
     EndedShovels,
@@ -149,25 +166,15 @@ pub struct ClientQuery {
     pub ranges: SampleRanges,
 }
 
-/// A request for log lines. The fields are the parameters of `GET /api/leveret/log`.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct LogQuery {
-    pub level: String,
-    pub text: Option<String>,
-    pub count: u64,
-    pub after: Option<String>,
-    pub wait_ms: u64,
-}
-
 impl ServiceRequest for NodeQuery {
     const SERVICE: PeerService = PeerService::Management;
-    type Response = serde_json::Value;
+    type Response = Value;
     type Encoding = JsonEncoding;
 }
 
 #[cfg(test)]
 mod test {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 
@@ -222,5 +229,27 @@ mod test {
                 assert_eq!(sent[field], *value, "{request}");
             }
         }
+    }
+
+    #[test]
+    fn responses_of_the_previous_release_are_understood() {
+        let finding = json!({
+            "severity": "warning", "kind": "disk", "subject": "n1", "about": "n1", "problem": "p", "what": "p", "action": "a", "next": "a",
+        });
+        let mut report = json!({
+            "release": "0.5.0", "knows": 8, "leaders": {"0": 1, "1": null}, "voters": {"0": [1, 2]}, "lagging": [1], "changing": [],
+            "relayed": [2], "holds_level": false, "checksums": [[0, 5, u64::MAX]], "findings": [finding], "held": [7],
+        });
+        let mut sent = json!(DoctorQuery::decode(report.clone()).unwrap());
+        assert_eq!(sent["findings"].take()[0]["problem"], "p");
+        report["findings"] = Value::Null;
+        assert_eq!(sent, report);
+
+        let restricted = OverviewQuery::decode(json!({"sums": {"objects": {}}}));
+        assert!(restricted.is_some());
+        let failed = MessagesQuery::decode(json!("why"));
+        assert!(matches!(failed, Some(PartResponse::Failed(Some(_)))));
+        let page = MessagesQuery::decode(json!({"items": [{"position": "1.2"}], "passed": 1}));
+        assert!(matches!(page, Some(PartResponse::Page(_))));
     }
 }

@@ -6,7 +6,7 @@ use leveret_api_types::rabbitmq::{
 use serde_json::{Map, Value, json};
 use std::sync::atomic::Ordering;
 
-use super::node_query::NodeQuery;
+use super::node_query::{NodeQuery, Query, ReportQuery};
 use super::{overview, peers};
 use crate::api::message::history::SampleRanges;
 use crate::api::web::error::ApiError;
@@ -107,11 +107,8 @@ async fn row_by_name(context: &Context, name: &str, memory: bool) -> Result<Node
 
 /// Renders these nodes. A node that does not respond is shown as not running.
 async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<NodeRow> {
-    let local_id = context.node().cluster.node();
-    let request = NodeQuery::Node {
-        memory,
-        ranges: context.ranges,
-    };
+    let (local_id, ranges) = (context.node().cluster.node(), context.ranges);
+    let request = NodeQuery::from(ReportQuery { memory, ranges });
     let others: Vec<NodeId> = records
         .iter()
         .map(|record| record.id)
@@ -123,15 +120,14 @@ async fn rows(context: &Context, records: &[NodeRecord], memory: bool) -> Vec<No
     };
     let layout = context.read_topology(|topology| topology.members().layout().clone());
     let row = |record: &NodeRecord| {
-        let details = match record.id == local_id {
-            true => Some(self::local_row(&context.api, memory, context.ranges)),
+        let report = match record.id == local_id {
+            true => Some(local_row(&context.api, memory, ranges)),
             false => {
                 let response = responses.iter().find(|(node, ..)| *node == record.id);
-                response.map(|(_, _, row)| row.clone())
+                response.map(|(.., row)| ReportQuery::decode(row.clone()).unwrap_or_default())
             }
         };
-        let running = details.is_some();
-        let report = details.and_then(|report| serde_json::from_value(report).ok());
+        let running = report.is_some();
         let mut report = report.unwrap_or_else(|| NodeReport {
             memory: memory.then(|| json!("not_available")),
             ..NodeReport::default()
@@ -183,21 +179,21 @@ fn relative(memory: &Value) -> Value {
 }
 
 /// Renders this node, for its own API and for peers.
-pub fn local_row(api: &Api, with_memory: bool, ranges: SampleRanges) -> Value {
+pub fn local_row(api: &Api, with_memory: bool, ranges: SampleRanges) -> NodeReport {
     let mut sampled = api.samples.churn(api, ranges);
     sampled.extend(api.samples.gauges(api, ranges));
     for name in LEGACY_IO_METRICS {
         sampled.insert((*name).to_owned(), json!(0));
         sampled.insert(format!("{name}_details"), json!({"rate": 0.0}));
     }
-    json!(NodeReport {
+    NodeReport {
         being_drained: api.drained.load(Ordering::Relaxed),
         partitions: Vec::new(),
         enabled_plugins: plugins(api),
         memory: with_memory.then(|| memory(api)),
         process: Some(process(api)),
         sampled,
-    })
+    }
 }
 
 /// Returns the names of the RabbitMQ plugins whose features this node provides.

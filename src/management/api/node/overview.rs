@@ -7,12 +7,12 @@ use base64::engine::general_purpose::STANDARD;
 use leveret_api_types::overview::{ListenerRow, ObjectTotals, Overview, SampleRetention};
 use leveret_api_types::rabbitmq::{ERLANG_FULL_VERSION, ERLANG_VERSION};
 use prometheus::IntCounter;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::node_query::NodeQuery;
+use super::node_query::{NodeQuery, OverviewQuery};
 use super::peers;
-use crate::api::message::history::{self, SampleRanges};
+use crate::api::message::history;
 use crate::api::web::auth::ApiUser;
 use crate::api::web::coverage;
 use crate::api::web::error::ApiError;
@@ -374,15 +374,26 @@ pub fn contexts(api: &Api) -> Value {
     .collect()
 }
 
-/// Returns this node's contribution to the overview.
-pub fn local_overview(api: &Api, ranges: SampleRanges, vhosts: Option<&BTreeSet<String>>) -> Value {
-    if let Some(vhosts) = vhosts {
-        return json!({"sums": {"objects": crate::api::access::vhosts::local_objects(api, vhosts)}});
+/// A node's contribution to the overview. It has only `sums` if the query names vhosts.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeOverview {
+    sums: Value,
+    listeners: Vec<ListenerRow>,
+    contexts: Value,
+    length_samples: Value,
+}
+
+pub fn local_overview(api: &Api, query: &OverviewQuery) -> NodeOverview {
+    if let Some(vhosts) = &query.vhosts {
+        return NodeOverview {
+            sums: json!({"objects": crate::api::access::vhosts::local_objects(api, vhosts)}),
+            ..NodeOverview::default()
+        };
     }
-    let stats = &api.node.stats;
-    let listeners = api.listeners();
-    json!({
-        "sums": {
+    let (stats, ranges) = (&api.node.stats, query.ranges);
+    NodeOverview {
+        sums: json!({
             "message_stats": api.samples.messages(api, ranges),
             "churn_rates": api.samples.churn(api, ranges),
             "queue_totals": api.samples.lengths(api, ranges),
@@ -391,11 +402,11 @@ pub fn local_overview(api: &Api, ranges: SampleRanges, vhosts: Option<&BTreeSet<
                 "channels": stats.channels.get(),
                 "consumers": stats.consumers.get(),
             },
-        },
-        "listeners": listeners.map(|one| listener_row(api, &one)).collect::<Vec<_>>(),
-        "contexts": contexts(api),
-        coverage::SAMPLES: api.samples.length_samples(None, ranges),
-    })
+        }),
+        listeners: api.listeners().map(|one| listener_row(api, &one)).collect(),
+        contexts: contexts(api),
+        length_samples: api.samples.length_samples(None, ranges),
+    }
 }
 
 pub async fn overview(context: &Context) -> HandlerResult {
@@ -424,27 +435,22 @@ pub async fn overview(context: &Context) -> HandlerResult {
         };
         (queues, exchanges.count())
     });
-    let request = NodeQuery::Overview {
+    let request = OverviewQuery {
         ranges: context.ranges,
         vhosts: is_restricted.then(|| vhosts.clone()),
     };
     let (mut sums, mut listeners, mut contexts) = (json!({}), Vec::new(), Vec::new());
-    let responses = peers::query_all(context, &request).await;
+    let responses = peers::ask_all(context, request).await;
     for (_, _, overview) in &responses {
-        history::add(&mut sums, &overview["sums"]);
+        history::add(&mut sums, &overview.sums);
         if context.caller.is_monitor() {
-            let rows = Vec::<ListenerRow>::deserialize(&overview["listeners"]);
-            listeners.extend(rows.unwrap_or_default());
-            contexts.extend(elements(&overview["contexts"]).cloned());
+            listeners.extend_from_slice(&overview.listeners);
+            contexts.extend(elements(&overview.contexts).cloned());
         }
     }
     if let Value::Object(lengths) = &mut sums["queue_totals"] {
-        coverage::complete(
-            lengths,
-            responses
-                .iter()
-                .map(|(.., overview)| &overview[coverage::SAMPLES]),
-        );
+        let samples = responses.iter().map(|(.., one)| &one.length_samples);
+        coverage::complete(lengths, samples);
     }
     if is_restricted {
         [sums["message_stats"], sums["queue_totals"]] =

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::node_query::{ClientQuery, NodeQuery};
+use super::node_query::{ClientQuery, NodeQuery, Query};
 use super::{configuration, nodes, overview};
 use super::{events, health, log, sets};
 use crate::api::access::logins;
@@ -32,7 +32,7 @@ use crate::api::web::error::{ApiError, require_allowed, require_found};
 use crate::api::web::json::elements;
 use crate::api::web::list;
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
-use leveret_base::{NodeId, QueueId, SessionId, SetId};
+use leveret_base::{NodeId, QueueId, SessionId};
 use leveret_control::ServiceTask;
 use leveret_http::http_runtime::spawn_on_http_runtime;
 
@@ -165,60 +165,66 @@ pub fn serve(api: &Arc<Api>) {
     );
 }
 
+/// Encodes the response to a query. The query's type determines that of the response.
+fn respond<Q: Query>(_: &Q, response: &Q::Response) -> Value {
+    json!(response)
+}
+
 /// Handles a request for this node's data.
 async fn handle_request(api: &Arc<Api>, request: &NodeQuery) -> Value {
     match request {
         NodeQuery::Connections(query) => ClientKind::Connections.answer(api, query).await,
         NodeQuery::Channels(query) => ClientKind::Channels.answer(api, query).await,
-        NodeQuery::Consumers { filter, queue } => {
-            let found = channels::consumers(api, filter, *queue).await;
-            found.into_iter().map(|(_, row)| row).collect()
+        NodeQuery::Consumers(query) => {
+            let found = channels::consumers(api, &query.filter, query.queue).await;
+            respond(
+                query,
+                &found.into_iter().map(|(_, row)| row).collect::<Vec<_>>(),
+            )
         }
         NodeQuery::Holders { filter, queue } => {
             let found = channels::consumers(api, filter, *queue).await.into_iter();
-            Value::Object(found.map(|(id, row)| (id.to_string(), row)).collect())
+            Value::Object(
+                found
+                    .map(|(id, row)| (id.to_string(), json!(row)))
+                    .collect(),
+            )
         }
-        NodeQuery::Publishers { queue } => {
-            queue_stats::local_publishers(api, QueueId(*queue)).into()
-        }
-        NodeQuery::Messages { set, queue, asked } => {
-            peek::read_local_part(api, SetId(*set), QueueId(*queue), asked).await
-        }
-        NodeQuery::Trace { vhost, asked } => trace::search_local(api, vhost, asked).await,
+        NodeQuery::Publishers(query) => respond(
+            query,
+            &queue_stats::local_publishers(api, QueueId(query.queue)),
+        ),
+        NodeQuery::Messages(query) => respond(query, &peek::read_local_part(api, query).await),
+        NodeQuery::Trace(query) => respond(query, &trace::search_local(api, query).await),
         NodeQuery::Close { session, reason } => {
             connections::close_local(api, SessionId(*session), reason).into()
         }
-        NodeQuery::ActOnConnections {
-            action,
-            sessions,
-            reason,
-        } => connections::apply_local_action(api, action, sessions, reason.as_deref()),
-        NodeQuery::Node { memory, ranges } => nodes::local_row(api, *memory, *ranges),
-        NodeQuery::Overview { ranges, vhosts } => {
-            overview::local_overview(api, *ranges, vhosts.as_ref())
+        NodeQuery::ActOnConnections(query) => respond(query, &connections::act_locally(api, query)),
+        NodeQuery::Node(query) => {
+            respond(query, &nodes::local_row(api, query.memory, query.ranges))
         }
+        NodeQuery::Overview(query) => respond(query, &overview::local_overview(api, query)),
         NodeQuery::Vhosts { vhost, ranges } => vhosts::local_stats(api, vhost.as_deref(), *ranges),
         NodeQuery::Exchanges { rows, ranges } => exchanges::local_stats(api, rows, *ranges),
         NodeQuery::Queues { rows, ranges } => queue_stats::local_stats(api, rows, *ranges),
-        NodeQuery::Subscriptions { rows } => topics::local_stats(api, rows),
+        NodeQuery::Subscriptions(query) => respond(query, &topics::local_stats(api, &query.rows)),
         NodeQuery::ClearAuthCache => logins::clear_local_cache(api),
         NodeQuery::ProtocolDetails { protocol, filter } => {
             crate::api::client::streams::local_details(api, filter, protocol).await
         }
         NodeQuery::Reset => overview::reset_local(api),
         NodeQuery::Attempts { reset } => overview::local_attempts(api, *reset),
-        NodeQuery::Alarms => health::local_alarm_rows(api).into(),
+        NodeQuery::Alarms(query) => respond(query, &health::local_alarm_rows(api)),
         NodeQuery::Sets => health::running_sets(api).into(),
         NodeQuery::Tier { request } => super::tier::handle_local(api, request).await,
-        NodeQuery::Replicas => sets::local_replicas(api),
+        NodeQuery::Replicas(query) => respond(query, &sets::local_replicas(api)),
         NodeQuery::Configuration => configuration::local_configuration(api),
-        NodeQuery::Events => events::local_events(api),
-        NodeQuery::Log(query) => log::local_lines(api, query).await,
-        NodeQuery::LogLevel { level } => {
-            log::set_local_level(api, level.clone().unwrap_or_default()).await
-        }
-        NodeQuery::Doctor { threshold } => {
-            doctor::local_report(api, Duration::from_secs(*threshold)).await
+        NodeQuery::Events(query) => respond(query, &events::local_events(api)),
+        NodeQuery::Log(query) => respond(query, &log::local_lines(api, query).await),
+        NodeQuery::LogLevel(query) => respond(query, &log::set_local_level(api, query).await),
+        NodeQuery::Doctor(query) => {
+            let threshold = Duration::from_secs(query.threshold);
+            respond(query, &doctor::local_report(api, threshold).await)
         }
         NodeQuery::Shovels => shovels::local_rows(api),
         NodeQuery::EndedShovels => shovels::local_ended(api),
@@ -255,6 +261,23 @@ pub async fn query_all(context: &Context, request: &NodeQuery) -> Vec<(NodeId, S
     let mut responses = vec![(node, context.api.names.node.clone(), local)];
     responses.extend(query_others(context, request, None).await);
     responses
+}
+
+/// Like [`query_all`], with typed responses. It omits those that are malformed.
+pub async fn ask_all<Q: Query>(context: &Context, query: Q) -> Vec<(NodeId, String, Q::Response)> {
+    let responses = query_all(context, &query.into()).await.into_iter();
+    let typed = responses.filter_map(|(node, name, json)| Some((node, name, Q::decode(json)?)));
+    typed.collect()
+}
+
+/// Like [`query_node`], with a typed response.
+pub async fn ask_node<Q: Query>(
+    context: &Context,
+    node: NodeId,
+    query: Q,
+) -> Result<Q::Response, ApiError> {
+    let response = query_node(context, node, &query.into()).await?;
+    Q::decode(response).ok_or_else(|| ApiError::unavailable("the node's response is malformed"))
 }
 
 /// Returns the rows of all nodes, for a request whose response is a list.

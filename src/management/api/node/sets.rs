@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, from_value, json};
+use serde_json::json;
 
-use super::node_query::NodeQuery;
+use super::node_query::ReplicasQuery;
 use super::{balance, peers};
 use crate::api::{Api, Context, HandlerResult};
 use leveret_api_types::sets::{MemberStatus, ReplicaStatus, ReplicationProgress, SetStatus};
@@ -24,7 +24,7 @@ struct PlannedSet {
 }
 
 /// This node's replicas.
-pub fn local_replicas(api: &Api) -> Value {
+pub fn local_replicas(api: &Api) -> Vec<ReplicaStatus> {
     let replicas = api.node.cluster.reports().replicas();
     let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
     let rows = replicas.map(|one| {
@@ -35,7 +35,7 @@ pub fn local_replicas(api: &Api) -> Value {
                 .silent
                 .and_then(|silent| u64::try_from(silent.as_millis()).ok()),
         });
-        json!(ReplicaStatus {
+        ReplicaStatus {
             set: one.set.0,
             leading: one.leading,
             leader: one.leader.map(|node| node.0),
@@ -51,13 +51,13 @@ pub fn local_replicas(api: &Api) -> Value {
             voters: ids(&one.voters),
             learners: ids(&one.learners),
             progress: progress.collect(),
-        })
+        }
     });
     rows.collect()
 }
 
 pub async fn set_status(context: &Context) -> HandlerResult {
-    let responses = peers::query_all(context, &NodeQuery::Replicas).await;
+    let responses = peers::ask_all(context, ReplicasQuery {}).await;
     let cluster = &context.node().cluster;
     let voters = cluster.topology_group().members().voters;
     let topology = PlannedSet {
@@ -93,9 +93,7 @@ pub async fn set_status(context: &Context) -> HandlerResult {
         (names.collect::<BTreeMap<_, _>>(), sets.collect::<Vec<_>>())
     });
     let responses = responses.into_iter();
-    let responses =
-        responses.map(|(node, _, replicas)| (node, from_value(replicas).unwrap_or_default()));
-    let responses = responses.collect();
+    let responses = responses.map(|(node, _, rows)| (node, rows)).collect();
     let sets = std::iter::once(&topology).chain(&sets);
     let conditions = balance::set_rows(cluster);
     let rows = sets.map(|set| {
@@ -182,6 +180,8 @@ fn row(
 
 #[cfg(test)]
 mod test {
+    use serde_json::{Value, from_value};
+
     use super::*;
 
     fn set() -> PlannedSet {

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::api::message::history::{self, SampleRanges};
-use crate::api::node::node_query::NodeQuery;
+use crate::api::node::node_query::{NodeQuery, PublishersQuery};
 use crate::api::node::peers;
 use crate::api::statistics::samples::{LENGTHS, QUEUE, SampledObject, queue_values};
 use crate::api::{Api, Context};
@@ -448,20 +448,15 @@ fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
 
 /// Counts the open connections on all nodes that have published to a queue.
 pub async fn publishers(context: &Context, queue: QueueId) -> u64 {
-    let request = NodeQuery::Publishers { queue: queue.0 };
-    let responses = peers::query_all(context, &request).await;
-    responses
-        .iter()
-        .filter_map(|(_, _, count)| count.as_u64())
-        .sum()
+    let responses = peers::ask_all(context, PublishersQuery { queue: queue.0 }).await;
+    responses.iter().map(|(.., count)| count).sum()
 }
 
 /// Builds this node's response to [`publishers`].
-pub fn local_publishers(api: &Api, queue: QueueId) -> usize {
+pub fn local_publishers(api: &Api, queue: QueueId) -> u64 {
     let clients = api.node.clients.all().into_iter();
-    clients
-        .filter(|client| client.published.contains(queue))
-        .count()
+    let publishers = clients.filter(|client| client.published.contains(queue));
+    publishers.count() as u64
 }
 
 /// Returns each queue's sort value if `key` is a counter or a rate, so that the list can be sorted without rendering it.

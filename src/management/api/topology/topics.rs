@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 
-use crate::api::node::node_query::NodeQuery;
+use crate::api::node::node_query::SubscriptionsQuery;
 use crate::api::node::peers;
 use crate::api::queue::queue_settings::known_time;
 use crate::api::queue::queue_stats::{self, QueueLocation, QueueSummary};
@@ -154,11 +154,10 @@ async fn merged_stats(context: &Context, all: &[ListedSubscription]) -> Vec<Deli
     }
     let rows = all.iter();
     let rows = rows.map(|one| (one.vhost.clone(), one.key.clone(), one.record.created.0));
-    let request = NodeQuery::Subscriptions {
+    let request = SubscriptionsQuery {
         rows: rows.collect(),
     };
-    for (_, _, response) in peers::query_all(context, &request).await {
-        let rows: Vec<Option<DeliveryStats>> = serde_json::from_value(response).unwrap_or_default();
+    for (.., rows) in peers::ask_all(context, request).await {
         for (total, stats) in merged.iter_mut().zip(rows) {
             total.merge(stats.unwrap_or_default());
         }
@@ -167,9 +166,9 @@ async fn merged_stats(context: &Context, all: &[ListedSubscription]) -> Vec<Deli
 }
 
 /// Builds this node's response to [`merged_stats`].
-pub fn local_stats(api: &Api, rows: &[(String, String, u64)]) -> Value {
+pub fn local_stats(api: &Api, rows: &[(String, String, u64)]) -> Vec<Option<DeliveryStats>> {
     let stats = |(vhost, key, created): &(String, String, u64)| {
-        json!(api.push_stats.get(vhost, key, Timestamp(*created)))
+        api.push_stats.get(vhost, key, Timestamp(*created))
     };
     rows.iter().map(stats).collect()
 }
