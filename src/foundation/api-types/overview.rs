@@ -1,4 +1,4 @@
-//! The response of `GET /api/overview`. A field without a comment has the meaning that it has in RabbitMQ's HTTP API.
+//! The responses of `GET /api/overview` and `/api/feature-flags`. A field without a comment has RabbitMQ's meaning.
 //!
 //! The optional fields are absent with `disable_stats`. Serialize the overview through a [`Value`], which sorts the keys.
 
@@ -86,4 +86,19 @@ pub struct ListenerRow {
     pub port: u16,
     pub socket_opts: Value,
     pub tls: bool,
+}
+
+/// A feature flag of RabbitMQ, or a feature level.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FeatureFlag {
+    pub name: String,
+    pub desc: String,
+    pub doc_url: String,
+    pub state: String,
+    pub stability: String,
+    pub require_level: String,
+    pub experiment_level: String,
+    pub callbacks: Vec<String>,
+    pub provided_by: String,
 }

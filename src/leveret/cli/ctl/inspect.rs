@@ -155,10 +155,18 @@ pub fn local_node_name(call: &Invocation) -> Result<String, CommandFailure> {
 /// # Errors
 /// The node is unreachable.
 pub fn listeners(call: &Invocation) -> Result<Vec<ListenerRow>, CommandFailure> {
-    let overview: Overview = call.get_as("/api/overview?disable_stats=true")?;
+    Ok(local_overview(call)?.listeners)
+}
+
+/// Returns the overview without statistics, and with only the local node's listeners.
+///
+/// # Errors
+/// The node is unreachable.
+pub fn local_overview(call: &Invocation) -> Result<Overview, CommandFailure> {
+    let mut overview: Overview = call.get_as("/api/overview?disable_stats=true")?;
     let own = local_node_name(call)?;
-    let rows = overview.listeners.into_iter().filter(|row| row.node == own);
-    Ok(rows.collect())
+    overview.listeners.retain(|row| row.node == own);
+    Ok(overview)
 }
 
 /// Returns the active alarms of one node or of all nodes, as pairs of node and resource.

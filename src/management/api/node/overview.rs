@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use leveret_api_types::overview::{ListenerRow, ObjectTotals, Overview, SampleRetention};
+use leveret_api_types::overview::{
+    FeatureFlag, ListenerRow, ObjectTotals, Overview, SampleRetention,
+};
 use leveret_api_types::rabbitmq::{ERLANG_FULL_VERSION, ERLANG_VERSION};
 use prometheus::IntCounter;
 use serde::{Deserialize, Serialize};
@@ -75,7 +77,7 @@ pub async fn extensions(context: &Context) -> HandlerResult {
 }
 
 pub async fn feature_flags(context: &Context) -> HandlerResult {
-    context.list_response(features(context))
+    context.list_response(features(context).iter().map(|row| json!(row)).collect())
 }
 
 pub async fn deprecated_features(context: &Context) -> HandlerResult {
@@ -245,7 +247,7 @@ pub async fn enable_feature_flag(context: &Context, name: &str) -> HandlerResult
         "all" => ClusterLevel::NEWEST,
         _ => level.unwrap_or_default(),
     };
-    if level == ClusterLevel::FIRST && !features(context).iter().any(|row| row["name"] == *name) {
+    if level == ClusterLevel::FIRST && !features(context).iter().any(|row| row.name == name) {
         return Err(ApiError::bad_request("unsupported"));
     }
     let levels = leveret_control::FeatureLevels::new(&context.node().cluster);
@@ -258,28 +260,24 @@ fn level_name(level: ClusterLevel) -> String {
     format!("leveret_level_{level}")
 }
 
-fn features(context: &Context) -> Vec<Value> {
+fn features(context: &Context) -> Vec<FeatureFlag> {
     let enabled_level = context.read_topology(Topology::level);
-    let flag = |name: &str, stability: &str| {
-        json!({
-            "name": name,
-            "desc": "",
-            "doc_url": "",
-            "state": "enabled",
-            "stability": stability,
-            "require_level": "hard",
-            "experiment_level": "unsupported",
-            "callbacks": [],
-            "provided_by": "rabbit",
-        })
+    let flag = |name: &str, stability: &str| FeatureFlag {
+        name: name.to_owned(),
+        state: "enabled".to_owned(),
+        stability: stability.to_owned(),
+        require_level: "hard".to_owned(),
+        experiment_level: "unsupported".to_owned(),
+        provided_by: "rabbit".to_owned(),
+        ..FeatureFlag::default()
     };
-    let mut rows: Vec<Value> = FEATURES.iter().map(|name| flag(name, "required")).collect();
+    let mut rows = Vec::from(FEATURES.map(|name| flag(name, "required")));
     rows.push(flag("stream_queue", "required"));
     rows.extend(ClusterLevel::ALL.map(|(level, description)| {
         let mut row = flag(&level_name(level), "stable");
-        row["desc"] = json!(description);
+        description.clone_into(&mut row.desc);
         if level > enabled_level {
-            row["state"] = json!("disabled");
+            "disabled".clone_into(&mut row.state);
         }
         row
     }));
