@@ -1,10 +1,11 @@
 //! Commands that list queues, exchanges, bindings, connections, channels and consumers, with selectable columns.
 
-use leveret_api_types::rows::NodeRow;
+use leveret_api_types::rows::{BindingRow, ChannelRow, ConnectionRow, ConsumerRow, NodeRow};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
-use super::call::Invocation;
+use super::call::{Invocation, decode_body};
 use super::client::api_path;
 use super::output::{CommandFailure, CommandOutput, Rows};
 use super::spec::{BOTH, CommandSpec, spec};
@@ -203,24 +204,32 @@ fn unresponsive_queues(call: &Invocation, wanted: &[&str]) -> Result<Vec<Value>,
     Ok(rows)
 }
 
-fn bindings(call: &Invocation, _: &[&str]) -> Result<Vec<Value>, CommandFailure> {
-    let mut rows = call.list(&api_path(&["bindings", call.vhost()]))?;
+/// Fetches a list, and lets `add` derive further columns from each row. The rows stay JSON, because the user selects columns by name.
+pub fn derive_columns<T: DeserializeOwned>(
+    call: &Invocation,
+    path: &str,
+    add: impl Fn(T, &mut Value),
+) -> Result<Vec<Value>, CommandFailure> {
+    let mut rows = call.list(path)?;
     for row in &mut rows {
-        row["source_name"] = row["source"].clone();
-        row["source_kind"] = json!("exchange");
-        row["destination_name"] = row["destination"].clone();
-        row["destination_kind"] = row["destination_type"].clone();
+        add(decode_body(row)?, row);
     }
     Ok(rows)
 }
 
+fn bindings(call: &Invocation, _: &[&str]) -> Result<Vec<Value>, CommandFailure> {
+    let path = api_path(&["bindings", call.vhost()]);
+    derive_columns(call, &path, |binding: BindingRow, row| {
+        row["source_name"] = binding.source.into();
+        row["source_kind"] = json!("exchange");
+        row["destination_name"] = binding.destination.into();
+        row["destination_kind"] = binding.destination_type.into();
+    })
+}
+
 /// Builds a substitute for an Erlang pid. It is unique in the cluster and derived from the connection name, so that listings and
 /// `close_connection` agree. A channel's pid ends with the channel number.
-pub fn pid(node: &Value, connection: &Value, channel: u64) -> Value {
-    let (node, name) = (
-        node.as_str().unwrap_or_default(),
-        connection.as_str().unwrap_or_default(),
-    );
+pub fn pid(node: &str, name: &str, channel: u16) -> Value {
     let port = name
         .split(" -> ")
         .next()
@@ -237,11 +246,9 @@ pub fn pid(node: &Value, connection: &Value, channel: u64) -> Value {
 
 /// All connections, each with its pid.
 pub fn connections(call: &Invocation) -> Result<Vec<Value>, CommandFailure> {
-    let mut rows = call.list("/api/connections")?;
-    for row in &mut rows {
-        row["pid"] = pid(&row["node"], &row["name"], 0);
-    }
-    Ok(rows)
+    derive_columns(call, "/api/connections", |one: ConnectionRow, row| {
+        row["pid"] = pid(&one.node, &one.name, 0);
+    })
 }
 
 /// Returns the connections whose protocol begins with one of `protocols`.
@@ -274,25 +281,20 @@ fn connections_of(call: &Invocation, protocols: &[&str]) -> Result<Vec<Value>, C
 }
 
 fn channels(call: &Invocation, _: &[&str]) -> Result<Vec<Value>, CommandFailure> {
-    let mut rows = call.list("/api/channels")?;
-    for row in &mut rows {
-        let connection_name = row["connection_details"]["name"].clone();
-        let number = row["number"].as_u64().unwrap_or_default();
-        row["connection"] = pid(&row["node"], &connection_name, 0);
-        row["pid"] = pid(&row["node"], &connection_name, number);
-    }
-    Ok(rows)
+    derive_columns(call, "/api/channels", |channel: ChannelRow, row| {
+        let connection = &channel.connection_details.name;
+        row["connection"] = pid(&channel.node, connection, 0);
+        row["pid"] = pid(&channel.node, connection, channel.number);
+    })
 }
 
 fn consumers(call: &Invocation, _: &[&str]) -> Result<Vec<Value>, CommandFailure> {
-    let mut rows = call.list(&api_path(&["consumers", call.vhost()]))?;
-    for row in &mut rows {
-        row["queue_name"] = row["queue"]["name"].clone();
-        let channel = &row["channel_details"];
-        let number = channel["number"].as_u64().unwrap_or_default();
-        row["channel_pid"] = pid(&channel["node"], &channel["connection_name"], number);
-    }
-    Ok(rows)
+    let path = api_path(&["consumers", call.vhost()]);
+    derive_columns(call, &path, |consumer: ConsumerRow, row| {
+        let channel = consumer.channel_details;
+        row["queue_name"] = consumer.queue.name.into();
+        row["channel_pid"] = pid(&channel.node, &channel.connection_name, channel.number);
+    })
 }
 
 pub const CONNECTION_COLUMNS: &[&str] = &[

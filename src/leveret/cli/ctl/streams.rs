@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use leveret::config::value;
-use leveret_api_types::rows::BindingRow;
+use leveret_api_types::rows::{BindingRow, ConnectionRow, StreamMember, StreamTracking};
 use serde_json::{Map, Value, json};
 
-use super::call::Invocation;
+use super::call::{Invocation, decode_body};
 use super::client::api_path;
-use super::listing::{CONNECTION_COLUMNS, columns, pid};
+use super::listing::{CONNECTION_COLUMNS, columns, derive_columns, pid};
 use super::output::{CommandFailure, CommandOutput, Rows, exit};
 use super::spec::{BOTH, CTL, CommandSpec, STREAMS, spec};
 
@@ -206,14 +206,12 @@ fn table(
 }
 
 fn list_connections(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    let mut rows = call.list("/api/stream/connections")?;
-    for row in &mut rows {
-        (row["conn_name"], row["connection_state"], row["heartbeat"]) = (
-            row["name"].clone(),
-            row["state"].clone(),
-            row["timeout"].clone(),
-        );
-    }
+    let path = "/api/stream/connections";
+    let rows = derive_columns(call, path, |connection: ConnectionRow, row| {
+        row["conn_name"] = connection.name.into();
+        row["connection_state"] = connection.state.into();
+        row["heartbeat"] = connection.timeout.into();
+    })?;
     let own = ["conn_name", "connection_state", "heartbeat"];
     let known = [CONNECTION_COLUMNS, own.as_slice()].concat();
     let wanted = columns(call, &known, &["conn_name"])?;
@@ -223,23 +221,16 @@ fn list_connections(call: &Invocation) -> Result<CommandOutput, CommandFailure> 
 
 /// Returns the `publishers` or the `consumers` of the vhost, with the names that the command line uses.
 fn members(call: &Invocation, kind: &str) -> Result<Vec<Value>, CommandFailure> {
-    let mut rows = call.list(&api_path(&["stream", kind, call.vhost()]))?;
-    for row in &mut rows {
-        row["connection_name"] = row["connection_details"]["name"].clone();
-        (row["connection_pid"], row["state"]) = (
-            pid(&row["node"], &row["connection_name"], 0),
-            if row["active"] == true {
-                "active (connected)"
-            } else {
-                "waiting (connected)"
-            }
-            .into(),
-        );
+    let path = api_path(&["stream", kind, call.vhost()]);
+    derive_columns(call, &path, |member: StreamMember, row| {
+        row["connection_pid"] = pid(&member.node, &member.connection_details.name, 0);
+        row["connection_name"] = member.connection_details.name.into();
+        let state = if member.active { "active" } else { "waiting" };
+        row["state"] = format!("{state} (connected)").into();
         for counter in ["published", "confirmed", "errored", "consumed"] {
             row[format!("messages_{counter}")] = row[counter].clone();
         }
-    }
-    Ok(rows)
+    })
 }
 
 fn list_publishers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -255,13 +246,13 @@ fn list_consumers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 /// Returns the consumers of each group, by stream and name.
 fn groups(call: &Invocation) -> Result<BTreeMap<[String; 2], Vec<Value>>, CommandFailure> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for row in members(call, "consumers")?
-        .into_iter()
-        .filter(|row| row["activity_status"] != "up")
-    {
-        let key = [&row["stream"], &row["properties"]["name"]]
-            .map(|text| text.as_str().unwrap_or_default().to_owned());
-        groups.entry(key).or_default().push(row);
+    for row in members(call, "consumers")? {
+        let member: StreamMember = decode_body(&row)?;
+        if member.activity_status != "up" {
+            let name = member.properties["name"].as_str().unwrap_or_default();
+            let key = [member.stream, name.to_owned()];
+            groups.entry(key).or_default().push(row);
+        }
     }
     Ok(groups)
 }
@@ -299,25 +290,18 @@ fn list_tracking(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!(
         "Listing tracking information for stream {stream} ..."
     ));
-    let (tracking, mut rows) = (
-        call.get(&api_path(&["stream", call.vhost(), stream, "tracking"]))?,
-        Vec::new(),
-    );
-    for (kind, other) in [("offset", "writer"), ("writer", "offset")] {
-        let entries = tracking[format!("{kind}s")]
-            .as_object()
-            .filter(|_| call.is_set(kind) || !call.is_set(other));
-        rows.extend(
-            entries
-                .into_iter()
-                .flatten()
-                .map(|(name, value)| json!({"type": kind, "name": name, "tracking_value": value})),
-        );
+    let path = api_path(&["stream", call.vhost(), stream, "tracking"]);
+    let StreamTracking { offsets, writers } = call.get_as(&path)?;
+    let mut rows = Vec::new();
+    for (kind, other, entries) in [("offset", "writer", offsets), ("writer", "offset", writers)] {
+        if call.is_set(kind) || !call.is_set(other) {
+            for (name, value) in entries {
+                rows.push(json!({"type": kind, "name": name, "tracking_value": value}));
+            }
+        }
     }
-    Ok(CommandOutput::Rows(Rows::of(
-        &["type", "name", "tracking_value"],
-        &rows,
-    )))
+    let columns = ["type", "name", "tracking_value"];
+    Ok(CommandOutput::Rows(Rows::of(&columns, &rows)))
 }
 
 fn reset_offset(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

@@ -11,6 +11,7 @@ use crate::api::node::peers::{self, ClientFilter, ClientKind};
 use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::json::{self as values, elements};
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
+use leveret_api_types::rows::StreamTracking;
 use leveret_client::ChannelRequest;
 use leveret_core::{StreamQuery, TrackingAction, TrackingResult};
 use leveret_stream::{SUPER_STREAM_PARTITIONS_MAX, SuperStream};
@@ -202,15 +203,10 @@ pub async fn tracking(context: &Context, vhost: &str, name: &str) -> HandlerResu
         .await;
     let view =
         view.ok_or_else(|| ApiError::unavailable("no replica of the stream is reachable"))?;
-    let by_name = |pairs: Vec<(String, u64)>| {
-        pairs
-            .into_iter()
-            .map(|(name, number)| (name, json!(number)))
-            .collect::<Map<_, _>>()
-    };
-    Ok(ApiResponse::Json(
-        json!({"offsets": by_name(view.offsets), "writers": by_name(view.publishers)}),
-    ))
+    Ok(ApiResponse::Json(json!(StreamTracking {
+        offsets: view.offsets.into_iter().collect(),
+        writers: view.publishers.into_iter().collect(),
+    })))
 }
 
 /// `DELETE stream/VHOST/STREAM/tracking/REFERENCE`
