@@ -126,7 +126,7 @@ fn default_type(settings: &VhostSettings) -> &str {
     }
 }
 
-/// The row of a node's statistics that has each virtual host's [`coverage::SAMPLES`]. No virtual host has this name.
+/// The row of a node's statistics that has each virtual host's length samples. No virtual host has this name.
 const SAMPLES_ROW: &str = "";
 
 /// Returns the statistics of virtual hosts by name, summed over all nodes.

@@ -422,7 +422,7 @@ impl Samples {
         table
     }
 
-    /// Returns the value of [`coverage::SAMPLES`] for one virtual host, or for all.
+    /// Returns the [`coverage::SentSample`]s for one virtual host, or for all.
     pub fn length_samples(&self, vhost: Option<&Arc<str>>, ranges: SampleRanges) -> Value {
         let Some(range) = ranges.lengths else {
             return json!([]);

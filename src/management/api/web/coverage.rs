@@ -17,8 +17,6 @@ use leveret_base::{Clock, SetId, SystemClock};
 
 /// The key of the share in a node's lengths.
 pub const SHARE: &str = "led_share";
-/// The key of a node's [`LengthSample`]s in its response.
-pub const SAMPLES: &str = "length_samples";
 
 /// The share of all broker sets.
 const WHOLE: u64 = 1 << 32;
@@ -46,7 +44,7 @@ pub fn led_share(api: &Api) -> u64 {
 /// set's ID and the [`LENGTHS`].
 pub type LengthSample = Vec<u64>;
 
-/// An element of [`SAMPLES`]. Like every sample that [`history::add`] can meet, it is an object with a timestamp.
+/// One of a node's length samples. Like every sample that [`history::add`] can meet, it is an object with a timestamp.
 #[derive(Serialize, Deserialize)]
 pub struct SentSample {
     pub timestamp: u64,
@@ -100,7 +98,7 @@ fn totals(samples: impl Iterator<Item = SentSample>) -> Vec<(u64, [u64; 3])> {
     by_time.into_iter().rev().filter_map(total).collect()
 }
 
-/// Corrects the sum of the nodes' lengths, given each node's value of [`SAMPLES`]. It removes the lengths if they lack a broker set, and
+/// Corrects the sum of the nodes' lengths, given each node's length samples. It removes the lengths if they lack a broker set, and
 /// replaces the samples with complete ones.
 pub fn complete<'a>(sum: &mut Map<String, Value>, samples: impl Iterator<Item = &'a Value>) {
     let is_partial = sum.remove(SHARE).and_then(|share| share.as_u64()) < Some(WHOLE);
