@@ -91,7 +91,7 @@ impl NodeFacts<'_> {
     }
 }
 
-fn facts<'a>(call: &'a Invocation) -> Result<NodeFacts<'a>, CommandFailure> {
+fn facts(call: &Invocation) -> Result<NodeFacts<'_>, CommandFailure> {
     let about = call.about()?;
     let row: NodeRow = call.get_as(&api_path(&["nodes", &about.node]))?;
     let vhosts = call.list("/api/vhosts?disable_stats=true&columns=name")?;
@@ -288,7 +288,12 @@ fn cluster_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     out.list("Feature flags", flags.iter().map(line));
     let maintenance = |row: &NodeRow| (name(row), json!(maintenance_status(row)));
     let listening = listeners_json(&overview.listeners, &own);
-    let flag = |flag: &FeatureFlag| json!({"name": flag.name, "state": flag.state, "stability": flag.stability, "provided_by": "rabbit", "desc": "", "doc_url": ""});
+    let flag = |flag: &FeatureFlag| {
+        json!({
+            "name": flag.name, "state": flag.state, "stability": flag.stability,
+            "provided_by": "rabbit", "desc": "", "doc_url": "",
+        })
+    };
     let facts = json!({
         "cluster_name": overview.cluster_name,
         "cluster_tags": tags(&overview.cluster_tags),
