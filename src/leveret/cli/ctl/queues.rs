@@ -129,7 +129,7 @@ fn purge_queue(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     };
     if has_delayed_messages() {
         call.warn(match delayed {
-            true => "the queue has delayed messages; either they are new, or the node is older than 0.4.0 and has ignored --delayed",
+            true => "the queue has new delayed messages",
             false => "the queue still has delayed messages; add --delayed to delete them too",
         });
     }
