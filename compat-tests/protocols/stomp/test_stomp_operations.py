@@ -136,6 +136,7 @@ def test_half_read_messages_do_not_raise_the_memory_alarm(own, queue):
     memory = own.node.api("GET", "nodes")[0]["mem_used"]
     ctl(own.node, "set_vm_memory_high_watermark", "absolute", str(memory - 37_000_000))
     assert own.node.request("GET", "health/checks/alarms")[0] == 200
+    ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1000GB")
     for sender, rest in senders:
         sender.stream.write(rest)
         assert sender.expect("RECEIPT")["receipt-id"] == "large"
@@ -153,7 +154,7 @@ def test_a_half_read_message_waits_for_the_end_of_an_alarm(own, queue):
 def test_a_client_that_falls_silent_within_a_message_is_closed_when_another_needs_its_memory(own, queue):
     # Large messages may reserve a quarter of the watermark, which has room for 19 of these. The oldest needs none.
     ctl(own.node, "set_vm_memory_high_watermark", "absolute", "300MiB")
-    silent = {client.stream.socket: client for client, _ in (begin_message(own, queue, 4_000_000, 200_000) for _ in range(20))}
+    silent = {client.stream.socket: client for client, _ in (begin_message(own, queue, 4_000_000, 3_990_000) for _ in range(20))}
     sender, rest = begin_message(own, queue, 4_000_000, 1000)
     sender.stream.write(rest)
     assert sender.expect("RECEIPT")["receipt-id"] == "large"

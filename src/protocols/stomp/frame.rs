@@ -6,6 +6,8 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use memchr::memchr;
 
+use leveret_transport::HalfRead;
+
 /// The most distinct headers in a frame.
 pub const HEADERS_MAX: usize = 100;
 
@@ -60,7 +62,7 @@ pub struct StompParser {
     /// Whether the frame's headers have ended.
     is_in_body: bool,
     /// The `content-length` of a SEND whose headers have ended.
-    pub(crate) body_bytes: Option<usize>,
+    body_bytes: Option<usize>,
     /// The bytes of the frame that have been taken from the input, and those in the input that have been searched.
     taken: usize,
     searched: usize,
@@ -85,6 +87,14 @@ fn unescape(text: Bytes) -> Result<Bytes, StompFrameError> {
 }
 
 impl StompParser {
+    /// Returns the sizes of the frame that `input` continues.
+    pub(crate) fn half_read(&self, input: &[u8]) -> HalfRead {
+        HalfRead {
+            received: self.taken + input.len(),
+            expected: self.body_bytes.map_or(0, |body| self.taken + body),
+        }
+    }
+
     /// Takes the next frame from `input`, if it is complete.
     ///
     /// # Errors

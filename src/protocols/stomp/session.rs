@@ -387,8 +387,7 @@ impl ProtocolSession for StompSession {
     }
 
     fn half_read(&mut self, input: &[u8]) -> HalfRead {
-        let (received, expected) = (input.len(), self.parser.body_bytes.unwrap_or(0));
-        HalfRead { received, expected }
+        self.parser.half_read(input)
     }
 
     fn poll_request(&mut self, input: &mut BytesMut) -> Option<SessionRequest<!>> {

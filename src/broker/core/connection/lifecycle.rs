@@ -177,6 +177,7 @@ impl Connection {
 
     /// Cleans up after the socket has closed. The requests in progress finish, unless they cannot do so soon.
     pub(super) async fn clean_up(&mut self) {
+        self.half_read = None;
         Box::pin(self.await_end_of_suspension()).await;
         self.transactions.forget_all();
         let (cluster, context) = (&self.io.node.cluster, &mut self.io.context);

@@ -315,8 +315,9 @@ impl Connection {
     fn handle_deadlines(&mut self, now: Instant) {
         let io = &mut self.io;
         if let Some(ticket) = self.half_read.as_mut().filter(|one| one.check_at <= now) {
-            let has_alarm = io.node.alarm.borrow().reason().is_some();
-            if let Some(reason) = ticket.check(has_alarm, now) {
+            let is_held = self.gate.is_blocked() || self.gate.is_backpressured();
+            let has_alarm = io.node.alarm.borrow().memory;
+            if let Some(reason) = ticket.check(is_held, has_alarm, now) {
                 self.half_read = None;
                 io.frontend.shut_down(&BrokerError::forced(reason));
             }
@@ -364,7 +365,9 @@ impl Connection {
         let (node, waker) = (&self.io.node, self.signals.waker());
         let enter = || Box::new(node.alarms.half_read.enter(Instant::now()));
         let bytes_max = node.access.load().max_message_size as usize;
-        (self.half_read.get_or_insert_with(enter)).reserve(input, bytes_max, waker)
+        let ticket = self.half_read.get_or_insert_with(enter);
+        // A block stops the publishes by itself, and AMQP 1.0 must go on reading settlements.
+        ticket.reserve(input, bytes_max, waker) || self.gate.is_blocked()
     }
 
     fn details(&self) -> ConnectionDetails {

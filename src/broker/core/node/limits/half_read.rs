@@ -2,7 +2,7 @@
 //!
 //! Only a complete message can leave memory, so half-read ones could keep a memory alarm up for ever. They therefore have an allowance of
 //! their own, and the alarm does not count them. A connection reserves room for the whole of its message, and is not read until it has
-//! that room. The oldest message needs none, so that one can always finish.
+//! that room. A slow one gives back what it will not fill soon. The oldest message needs no room, so that one can always finish.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,8 @@ pub const UNRESERVED_BYTES: usize = 64 * 1024;
 /// Reservations of this size leave a quarter of the allowance to smaller ones. One read returns less.
 const LARGE_BYTES: usize = 1024 * 1024;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A message has stalled if it grows by less than [`PROGRESS_BYTES`] in this many checks. A pause of the node counts as one.
+/// A message keeps the room that it would fill in this many checks, and has stalled if that is less than [`PROGRESS_BYTES`]. A pause of
+/// the node counts as one check.
 const STALLED_CHECKS: u32 = 10;
 const PROGRESS_BYTES: usize = 4096;
 
@@ -89,6 +90,7 @@ impl HalfReadAllowance {
             received: 0,
             is_oversized: false,
             check_at: now + CHECK_INTERVAL,
+            received_at_check: 0,
             received_at_progress: 0,
             idle_checks: 0,
         }
@@ -101,10 +103,11 @@ pub(crate) struct HalfReadTicket {
     allowance: Arc<HalfReadAllowance>,
     number: u64,
     received: usize,
-    /// Whether it holds more than the allowance and one message, which only interleaved messages can.
+    /// Whether it holds more than one message and half of the allowance, which only interleaved messages can.
     is_oversized: bool,
     /// The time for the next [`Self::check`].
     pub check_at: Instant,
+    received_at_check: usize,
     received_at_progress: usize,
     idle_checks: u32,
 }
@@ -119,7 +122,9 @@ impl HalfReadTicket {
     pub fn reserve(&mut self, now: HalfRead, message_bytes_max: usize, waker: &Waker) -> bool {
         let mut all = self.allowance.0.lock();
         let beyond_one_message = now.received.saturating_sub(message_bytes_max + LARGE_BYTES);
-        self.is_oversized = all.limit.is_some_and(|limit| beyond_one_message > limit);
+        self.is_oversized = all
+            .limit
+            .is_some_and(|limit| beyond_one_message > limit / 2);
         self.received = now.received;
         let own = all.by_age.entry(self.number).or_default();
         own.exempt = if self.is_oversized { 0 } else { now.received };
@@ -136,19 +141,26 @@ impl HalfReadTicket {
         all.by_age[&self.number].wanted.is_none()
     }
 
-    /// Returns the reason to close the connection, if it has one. `has_alarm` says whether an alarm blocks all publishers.
-    pub fn check(&mut self, has_alarm: bool, now: Instant) -> Option<&'static str> {
-        let by_age = &self.allowance.0.lock().by_age;
-        let is_waiting = |one: &Reservation| one.wanted.is_some();
+    /// Returns the reason to close the connection, if it has one. `is_held` says whether the node has stopped reading it for another cause.
+    pub fn check(&mut self, is_held: bool, has_alarm: bool, now: Instant) -> Option<&'static str> {
+        let mut all = self.allowance.0.lock();
+        let own = all.by_age.entry(self.number).or_default();
+        let before = std::mem::replace(&mut self.received_at_check, self.received);
+        let needed = self.received + STALLED_CHECKS as usize * self.received.abs_diff(before);
         (self.check_at, self.idle_checks) = (now + CHECK_INTERVAL, self.idle_checks + 1);
         let has_progress = self.received.abs_diff(self.received_at_progress) >= PROGRESS_BYTES;
-        if has_progress || has_alarm || is_waiting(&by_age[&self.number]) {
+        if has_progress || is_held || own.wanted.is_some() {
             (self.received_at_progress, self.idle_checks) = (self.received, 0);
         }
-        if self.is_oversized && has_alarm {
-            return Some("too many half-sent messages during an alarm");
+        if needed < own.granted {
+            own.granted = needed;
+            all.grant();
         }
-        (self.idle_checks >= STALLED_CHECKS && by_age.values().any(is_waiting))
+        if self.is_oversized && has_alarm {
+            return Some("too many half-sent messages during a memory alarm");
+        }
+        let is_waiting = |one: &Reservation| one.wanted.is_some();
+        (self.idle_checks >= STALLED_CHECKS && all.by_age.values().any(is_waiting))
             .then_some("a half-sent message made no progress while others waited for its memory")
     }
 }
@@ -181,7 +193,7 @@ mod test {
     }
 
     fn first_closing_check(ticket: &mut HalfReadTicket, has_alarm: bool) -> Option<u32> {
-        (1..100).find(|_| ticket.check(has_alarm, Instant::now()).is_some())
+        (1..100).find(|_| ticket.check(has_alarm, has_alarm, Instant::now()).is_some())
     }
 
     #[test]
@@ -213,7 +225,21 @@ mod test {
     }
 
     #[test]
-    fn a_stalled_message_is_given_up_only_if_another_waits_and_no_alarm_blocks_it() {
+    fn a_slow_message_keeps_only_the_room_that_it_will_fill_soon() {
+        let (_, [_oldest, mut slow, mut fast, mut next]) = tickets();
+        for (ticket, step) in [(&mut slow, MIB / 16), (&mut fast, 2 * MIB)] {
+            assert!(reads(ticket, step, 15 * MIB));
+        }
+        assert!(!reads(&mut next, MIB, 14 * MIB));
+        assert_eq!(fast.check(false, false, Instant::now()), None);
+        assert!(!reads(&mut next, MIB, 14 * MIB));
+        assert_eq!(slow.check(false, false, Instant::now()), None);
+        assert!(reads(&mut next, MIB, 14 * MIB) && reads(&mut slow, MIB / 2, 15 * MIB));
+        assert!(!reads(&mut slow, MIB, 15 * MIB));
+    }
+
+    #[test]
+    fn a_stalled_message_is_given_up_only_if_another_waits_and_the_node_would_read_it() {
         let (_, [mut stalled, mut waiting]) = tickets();
         assert!(reads(&mut stalled, MIB, 15 * MIB));
         assert_eq!(first_closing_check(&mut stalled, false), None);
@@ -228,9 +254,9 @@ mod test {
     #[test]
     fn interleaved_messages_beyond_the_allowance_count_for_the_alarm_which_closes_them() {
         let (allowance, [mut ticket]) = tickets();
-        assert!(reads(&mut ticket, 57 * MIB, 200 * MIB));
+        assert!(reads(&mut ticket, 37 * MIB, 200 * MIB));
         assert_eq!(first_closing_check(&mut ticket, true), None);
-        assert!(reads(&mut ticket, 58 * MIB, 200 * MIB));
+        assert!(reads(&mut ticket, 38 * MIB, 200 * MIB));
         assert_eq!(allowance.follow_limit(WATERMARK), 0);
         assert_eq!(first_closing_check(&mut ticket, false), None);
         assert_eq!(first_closing_check(&mut ticket, true), Some(1));
