@@ -83,7 +83,7 @@ const DIALECTS: &[&str] = &["protocols/http-queues/cmq/", "protocols/http-queues
 /// The large types, with the most methods and files that each may have. New work goes into one of their parts.
 const LARGE_TYPES: [(&str, usize, usize); 3] = [
     ("SetMachine", 132, 28),
-    ("Cluster", 81, 13),
+    ("Cluster", 72, 12),
     ("Broker", 109, 24),
 ];
 

@@ -305,14 +305,6 @@ impl EventRing {
         self.is_closed.load(Ordering::Acquire)
     }
 
-    /// Returns whether `node` has an open watch here.
-    #[must_use]
-    pub fn is_watched_by(&self, node: NodeId) -> bool {
-        let nodes = self.nodes.lock();
-        let buffer = nodes.get(&node);
-        buffer.is_some_and(|buffer| buffer.last.receiver_count() > 0)
-    }
-
     /// Returns whether all events for `node` after entry `index` are buffered, or will be.
     #[must_use]
     pub fn has_events_after(&self, node: NodeId, index: u64) -> bool {

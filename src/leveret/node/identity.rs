@@ -283,21 +283,6 @@ impl StoredIdentity {
         self.write()
     }
 
-    /// Makes the incarnation greater than `known`, the latest one that peers have seen. Returns whether that was necessary, which means
-    /// that the directory is an older copy. [`Self::announced`] does not change, so a node that starts in the directory still detects that.
-    ///
-    /// # Errors
-    /// [`IdentityError::Io`].
-    pub fn overtake(&mut self, known: u64) -> Result<bool, IdentityError> {
-        let is_older = known >= self.incarnation;
-        if is_older {
-            self.incarnation = known + 1;
-            self.note_unannounced()?;
-            self.write()?;
-        }
-        Ok(is_older)
-    }
-
     /// Returns the latest incarnation that this directory has announced to the topology.
     #[must_use]
     pub fn announced(&self) -> u64 {
