@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::sleep;
 
 use leveret_base::{Limit, Millis, QueueId, SetId};
 use leveret_control::SetHandle;
 use leveret_queue::set::{Command, FinishedSources, Reply, UnfinishedSources, queue_of_source};
+use leveret_runtime::Backoff;
 use leveret_topology::Topology;
 
 use super::leaders::{ask, is_removed, led_sets};
@@ -25,9 +25,9 @@ const SOURCES_MAX: Limit<usize> = Limit::new(4096, 2);
 
 /// Never returns.
 pub(super) async fn forget_finished(node: &Broker) {
-    let mut factor = 1;
+    let mut pauses = Backoff::new(IDLE.get(), INTERVAL_FACTOR_MAX * IDLE.get());
     loop {
-        sleep(factor * IDLE.get()).await;
+        pauses.sleep().await;
         let all = led_sets(node).map(async |handle| {
             let (mut after, mut has_finished) = (0, None);
             while let Some((last, is_any_finished)) = forget_next(node, handle, after).await {
@@ -35,10 +35,9 @@ pub(super) async fn forget_finished(node: &Broker) {
             }
             has_finished
         });
-        factor = match join_all(all).await.into_iter().max().flatten() {
-            Some(false) => INTERVAL_FACTOR_MAX.min(2 * factor),
-            Some(true) | None => 1,
-        };
+        if join_all(all).await.into_iter().max().flatten() != Some(false) {
+            pauses.reset();
+        }
     }
 }
 
