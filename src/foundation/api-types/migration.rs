@@ -1,5 +1,7 @@
 //! The documents of `/api/leveret/migration`, which `leveret migrate` uses.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 /// The options of a migration.
@@ -126,8 +128,8 @@ pub struct MigratedQueue {
     pub vhost: String,
     /// Its name.
     pub name: String,
-    /// Its current activity, in words.
-    pub state: String,
+    /// Its current activity.
+    pub state: QueueState,
     /// Its counts at the source.
     pub source: SideCounts,
     /// Its counts in this cluster.
@@ -150,6 +152,63 @@ pub struct MigratedQueue {
     pub expires_by: Option<u64>,
     /// For the queue of an MQTT session or a STOMP subscription: the ID of its copy in this cluster.
     pub session_queue_id: Option<u64>,
+}
+
+/// The activity of a queue in a migration. Stored jobs and the HTTP API have it as its displayed text.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub enum QueueState {
+    /// The migration has not examined the queue yet.
+    #[default]
+    Unknown,
+    /// The queue's node at the source is down, or the queue lacks a quorum there.
+    Unavailable,
+    /// The queue is a stream whose messages the migration does not copy.
+    UncopiedStream,
+    /// The source no longer has the queue.
+    Deleted,
+    /// The operator has forced the migration to end.
+    Ended,
+    /// The migration leaves the queue at the source, for this reason.
+    Skipped(String),
+    /// The migration retries after this error.
+    Failed(String),
+    /// Any other activity, in words.
+    Other(String),
+}
+
+impl fmt::Display for QueueState {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unknown => Ok(()),
+            Self::Unavailable => out.write_str("failed: it is unavailable at the source"),
+            Self::UncopiedStream => out.write_str("stream: not copied"),
+            Self::Deleted => out.write_str("deleted at the source"),
+            Self::Ended => out.write_str("ended by the operator"),
+            Self::Skipped(reason) => write!(out, "skipped: {reason}"),
+            Self::Failed(error) => write!(out, "failed: {error}"),
+            Self::Other(text) => out.write_str(text),
+        }
+    }
+}
+
+impl From<QueueState> for String {
+    fn from(state: QueueState) -> Self {
+        state.to_string()
+    }
+}
+
+impl From<String> for QueueState {
+    fn from(text: String) -> Self {
+        use QueueState::{Deleted, Ended, Unavailable, UncopiedStream, Unknown};
+        let fixed = [Unknown, Unavailable, UncopiedStream, Deleted, Ended];
+        let known = fixed.into_iter().find(|state| text == state.to_string());
+        known.unwrap_or_else(|| match text.split_once(": ") {
+            Some(("skipped", reason)) => Self::Skipped(reason.to_owned()),
+            Some(("failed", error)) => Self::Failed(error.to_owned()),
+            _ => Self::Other(text),
+        })
+    }
 }
 
 impl SideCounts {

@@ -179,3 +179,29 @@ fn a_node_row_is_passed_on_unchanged() {
         assert_eq!(json!(row), sent);
     }
 }
+
+#[test]
+fn migrated_queue_state_keeps_its_text() {
+    use crate::migration::QueueState;
+
+    for (state, text) in [
+        (QueueState::Unknown, ""),
+        (
+            QueueState::Unavailable,
+            "failed: it is unavailable at the source",
+        ),
+        (QueueState::UncopiedStream, "stream: not copied"),
+        (QueueState::Deleted, "deleted at the source"),
+        (QueueState::Ended, "ended by the operator"),
+        (
+            QueueState::Skipped("exclusive".into()),
+            "skipped: exclusive",
+        ),
+        (QueueState::Failed("a: b".into()), "failed: a: b"),
+        (QueueState::Other("bridged".into()), "bridged"),
+    ] {
+        let sent = serde_json::json!(state);
+        assert_eq!(sent, text);
+        assert_eq!(serde_json::from_value::<QueueState>(sent).ok(), Some(state));
+    }
+}

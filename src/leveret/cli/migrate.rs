@@ -7,7 +7,7 @@ use clap::{ArgGroup, Args};
 use leveret::base::{Clock, WallClock};
 use leveret::config::Config;
 use leveret_api_types::migration::{
-    MigratedQueue, MigrationCheck, MigrationPhase, MigrationRequest, MigrationStatus,
+    MigratedQueue, MigrationCheck, MigrationPhase, MigrationRequest, MigrationStatus, QueueState,
 };
 use serde_json::{Value, json};
 
@@ -194,9 +194,10 @@ fn progress(status: &MigrationStatus) -> String {
         status.clients.len(),
     );
     let counted = |queue: &&MigratedQueue| {
-        !queue.state.starts_with("skipped")
-            && !queue.state.starts_with("stream")
-            && queue.next_offset.is_none()
+        !matches!(
+            queue.state,
+            QueueState::Skipped(_) | QueueState::UncopiedStream
+        ) && queue.next_offset.is_none()
     };
     let left = |side: fn(&MigratedQueue) -> u64| {
         status.queues.iter().filter(counted).map(side).sum::<u64>()
@@ -244,17 +245,14 @@ fn progress(status: &MigrationStatus) -> String {
             at.saturating_sub(WallClock.now().0).div_ceil(10_000) * 10
         );
     }
-    let failed = status
-        .queues
-        .iter()
-        .find(|queue| queue.state.starts_with("failed"));
-    let error = status
-        .error
-        .clone()
-        .or(failed.map(|queue| format!("queue '{}' {}", queue.name, queue.state)));
-    line + &error
-        .map(|error| format!("; retrying: {error}"))
-        .unwrap_or_default()
+    let failed = status.queues.iter().find_map(|queue| {
+        matches!(queue.state, QueueState::Failed(_) | QueueState::Unavailable)
+            .then(|| format!("queue '{}' {}", queue.name, queue.state))
+    });
+    match status.error.clone().or(failed) {
+        Some(error) => format!("{line}; retrying: {error}"),
+        None => line,
+    }
 }
 
 fn report(status: &MigrationStatus) -> String {

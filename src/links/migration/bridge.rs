@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use leveret_amqp::value::{long_string, table};
 use leveret_amqp::{AMQPValue, FieldTable};
+use leveret_api_types::migration::QueueState;
 use leveret_client::{ChannelRequest, ExchangeDeclaration};
 use leveret_core::{
     Broker, DirectClient, IGNORE_LIMITS_ARGUMENT, Overflow, QueueDemand, SEQUENCE_HEADER_ARGUMENT,
@@ -88,7 +89,7 @@ pub(crate) fn start(
     progress: BridgeProgress,
 ) -> BridgeHandle {
     let progress = Arc::new(Mutex::new(BridgeProgress {
-        state: "connecting".to_owned(),
+        state: QueueState::Other("connecting".to_owned()),
         last_active: Some(Instant::now()),
         ..progress
     }));
@@ -156,16 +157,16 @@ impl Link for &Bridge {
 
     fn report_failure(&mut self, error: &EndpointError, _: Option<Duration>) {
         let state = match error.is_exclusive_use() {
-            true => "waiting for its exclusive consumer to leave".to_owned(),
-            false => format!("failed: {error}"),
+            true => QueueState::Other("waiting for its exclusive consumer to leave".to_owned()),
+            false => QueueState::Failed(error.to_string()),
         };
         if self.progress.lock().state != state {
-            tracing::warn!(
-                vhost = self.plan.queue.0,
-                queue = self.plan.queue.1,
-                "a queue's migration is {}",
-                state.replacen("failed", "retrying after an error", 1)
-            );
+            let activity = match &state {
+                QueueState::Failed(error) => format!("retrying after an error: {error}"),
+                other => other.to_string(),
+            };
+            let (vhost, queue) = &self.plan.queue;
+            tracing::warn!(vhost, queue, "a queue's migration is {activity}");
         }
         self.update(|progress| (progress.state, progress.counts) = (state, None));
     }
@@ -355,12 +356,8 @@ impl Bridge {
                 ),
                 0 => (prefetch_max, "bridged"),
             };
-            self.update(|progress| {
-                relay
-                    .obstacle()
-                    .unwrap_or(state)
-                    .clone_into(&mut progress.state)
-            });
+            let activity = relay.obstacle().unwrap_or(state);
+            self.update(|progress| progress.state = QueueState::Other(activity.to_owned()));
             let prefetch = match prefetch.min(prefetch_max) {
                 _ if is_stopping || must_yield => 0,
                 prefetch if is_stream => prefetch,

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use leveret_api_types::migration::{MigrationPhase, MigrationStatus};
+use leveret_api_types::migration::{MigrationPhase, MigrationStatus, QueueState};
 use leveret_base::{Clock, WallClock};
 use leveret_core::Broker;
 
@@ -62,7 +62,7 @@ pub(crate) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, record: &J
     let migrated = status
         .queues
         .iter()
-        .filter(|queue| !queue.state.starts_with("skipped"))
+        .filter(|queue| !matches!(queue.state, QueueState::Skipped(_)))
         .map(|queue| (queue.vhost.clone(), queue.name.clone()));
     let migrated = MigratedQueues::new(migrated.collect());
     let lost = async {
@@ -249,8 +249,10 @@ impl<'a> Job<'a> {
             let updated = job
                 .update(&context, (queue, self.source.is_ordered(queue)), local)
                 .await;
-            is_quiet &= updated.inspect_err(|error| job.status.state = format!("failed: {error}"))
-                == Ok(true);
+            is_quiet &= updated == Ok(true);
+            if let Err(error) = updated {
+                job.status.state = QueueState::Failed(error);
+            }
         }
         is_quiet &= !self.has_held_messages().await?;
         self.count_clients_and_delayed(&listed, connections).await?;
@@ -321,18 +323,15 @@ impl<'a> Job<'a> {
     async fn forget_deleted(&mut self, listed: &[SourceQueue]) -> Result<(), String> {
         let listed: std::collections::BTreeSet<_> = listed.iter().map(SourceQueue::key).collect();
         self.queues.retain(|key, queue| {
-            listed.contains(key) || !queue.status.state.starts_with("skipped")
+            listed.contains(key) || !matches!(queue.status.state, QueueState::Skipped(_))
         });
         for (key, queue) in self
             .queues
             .iter_mut()
             .filter(|(key, _)| !listed.contains(*key))
         {
-            (
-                queue.need,
-                queue.status.source.consumers,
-                queue.status.state,
-            ) = (BridgeNeed::None, 0, report::DELETED.to_owned());
+            (queue.need, queue.status.state) = (BridgeNeed::None, QueueState::Deleted);
+            queue.status.source.consumers = 0;
             queue.hold.release_by_name(self.node, key).await?;
         }
         Ok(())

@@ -7,12 +7,13 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::DropGuard;
 
+use leveret_api_types::migration::QueueState;
 use leveret_endpoint::DeclaredQueue;
 
 /// The state that a bridge shares with the job.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BridgeProgress {
-    pub state: String,
+    pub state: QueueState,
     /// The messages that were moved, and how many of them were redelivered, since the job last took these counts.
     pub moved: u64,
     pub redelivered: u64,

@@ -1,5 +1,6 @@
 //! Ends a migration, after checking once more that no message is left behind.
 
+use leveret_api_types::migration::QueueState;
 use leveret_endpoint::Endpoint;
 
 use super::connections::SourceConnections;
@@ -74,8 +75,8 @@ impl Job<'_> {
                 queue.status.source.unacknowledged *= u64::from(counts.consumers > 0);
                 queue.has_unlisted_messages = counts.ready > 0 && !is_aborting;
                 if !queue.has_unlisted_messages {
-                    (if is_aborting { "returned" } else { "done" })
-                        .clone_into(&mut queue.status.state);
+                    let state = if is_aborting { "returned" } else { "done" };
+                    queue.status.state = QueueState::Other(state.to_owned());
                 }
             }
             ready += counts.ready;
@@ -109,8 +110,8 @@ impl Job<'_> {
             if let Some(queue) = holding.owner.and_then(|key| self.queues.get_mut(&key)) {
                 has_messages |= holding.messages > 0;
                 if holding.delayed > 0 {
-                    queue.status.state =
-                        format!("{} held messages are not due yet", holding.delayed);
+                    let state = format!("{} held messages are not due yet", holding.delayed);
+                    queue.status.state = QueueState::Other(state);
                 }
             }
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use leveret_api_types::migration::MigrationStatus;
+use leveret_api_types::migration::{MigrationStatus, QueueState};
 use leveret_core::Broker;
 
 use super::{ROUND_INTERVAL, holding_queues, report};
@@ -16,9 +16,6 @@ use crate::hold::{self, Hold};
 use crate::record;
 use crate::source::QueueKey;
 
-/// The state of every queue afterwards.
-pub(super) const STATE: &str = "ended by the operator";
-
 /// If the holding queues do not shrink for this long, the holds end. After twice that time, they keep their messages.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -27,14 +24,12 @@ pub(super) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, mut status
     let (mut holds, mut copier) = (BTreeMap::new(), DefinitionCopier::resume(node, &status));
     let mut last = (u64::MAX, Instant::now());
     status.ends_at = None;
-    status
-        .queues
-        .iter_mut()
-        .filter(|queue| {
-            queue.next_offset.is_some()
-                || ![report::DELETED, super::queue::UNAVAILABLE].contains(&&*queue.state)
-        })
-        .for_each(|queue| STATE.clone_into(&mut queue.state));
+    for queue in &mut status.queues {
+        let is_lost = matches!(queue.state, QueueState::Deleted | QueueState::Unavailable);
+        if queue.next_offset.is_some() || !is_lost {
+            queue.state = QueueState::Ended;
+        }
+    }
     loop {
         if !status.phase.has_ended() {
             let ended = async {

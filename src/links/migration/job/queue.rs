@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use leveret_api_types::migration::{MigratedQueue, SideCounts};
+use leveret_api_types::migration::{MigratedQueue, QueueState, SideCounts};
 use leveret_core::{Broker, QueueStats};
 use leveret_endpoint::SharedConnection;
 use leveret_topology::QueueRecord;
@@ -16,7 +16,6 @@ use crate::hold::Hold;
 use crate::room::LengthLimits;
 use crate::source::SourceQueue;
 
-pub(super) const UNAVAILABLE: &str = "failed: it is unavailable at the source";
 /// The first prefetch if the source does not report the size of a queue.
 const CAUTIOUS_PREFETCH: u16 = 50;
 
@@ -112,11 +111,10 @@ impl QueueJob {
                 .map(|bytes| (listed.counts().messages(), bytes));
         }
         let Some((record, stats)) = local else {
-            self.status.state = listed
-                .skip_reason()
-                .map_or("not in this cluster".to_owned(), |reason| {
-                    format!("skipped: {reason}")
-                });
+            self.status.state = match listed.skip_reason() {
+                Some(reason) => QueueState::Skipped(reason.to_owned()),
+                None => QueueState::Other("not in this cluster".to_owned()),
+            };
             self.hold.release_by_name(node, &listed.key()).await?;
             return Ok(listed.skip_reason().is_some()
                 || is_aborting
@@ -129,7 +127,7 @@ impl QueueJob {
             consumers: stats.consumers.into(),
         };
         if listed.is_stream() && (is_aborting || !context.copies_streams) {
-            "stream: not copied".clone_into(&mut self.status.state);
+            self.status.state = QueueState::UncopiedStream;
             self.hold.release(node, record).await?;
             return Ok(true);
         }
@@ -139,7 +137,7 @@ impl QueueJob {
             .map(|bridge| bridge.progress.lock().clone());
         let (is_idle, is_empty) = match &progress {
             _ if listed.is_unavailable() => {
-                UNAVAILABLE.clone_into(&mut self.status.state);
+                self.status.state = QueueState::Unavailable;
                 (false, is_aborting && self.status.here.messages() == 0)
             }
             Some(progress) => self.follow_bridge(context, listed, progress),
@@ -164,7 +162,8 @@ impl QueueJob {
             false
         };
         if is_held {
-            self.status.state += "; new publishes are held";
+            // The note is part of the stored text, so the state must equal the one that a later job reads from that text.
+            self.status.state = format!("{}; new publishes are held", self.status.state).into();
         }
         Ok(std::mem::replace(&mut self.was_updated, true) && is_empty && !is_held)
     }
@@ -187,7 +186,7 @@ impl QueueJob {
         } else {
             (BridgeNeed::Work, "waiting for its turn")
         };
-        state.clone_into(&mut self.status.state);
+        self.status.state = QueueState::Other(state.to_owned());
         self.was_seen_idle &= is_empty && source.consumers == 0;
         (
             is_empty && (self.was_seen_idle || context.has_no_clients()),

@@ -2,15 +2,13 @@
 
 use std::sync::Arc;
 
-use leveret_api_types::migration::{MigrationPhase, MigrationStatus};
+use leveret_api_types::migration::{MigrationPhase, MigrationStatus, QueueState};
 use leveret_core::Broker;
 use leveret_topology::QueueRecord;
 
 use super::holding_queues;
 use crate::MigrationHost;
 use crate::definitions::DefinitionCopier;
-
-pub(super) const DELETED: &str = "deleted at the source";
 
 pub(super) async fn conclude(
     node: &Arc<Broker>,
@@ -58,13 +56,13 @@ pub(super) async fn conclude(
 fn left_at_source(status: &MigrationStatus) -> Vec<String> {
     let left = status.queues.iter().filter_map(|queue| {
         let messages = match (queue.next_offset, queue.source.messages()) {
-            (Some(offset), _) if queue.state == super::forced_end::STATE => {
+            (Some(offset), _) if queue.state == QueueState::Ended => {
                 format!("any messages from offset {offset} on")
             }
-            (_, 0) if queue.state == super::queue::UNAVAILABLE => {
+            (_, 0) if queue.state == QueueState::Unavailable => {
                 "an unknown number of messages".to_owned()
             }
-            (_, count @ 1..) if queue.state == DELETED => {
+            (_, count @ 1..) if queue.state == QueueState::Deleted => {
                 format!("up to {count} messages, lost by the deletion or expiry")
             }
             (Some(_), _) | (None, 0) => return None,
