@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::api::link::shovels;
 use crate::api::message::history::SampleRanges;
 use crate::api::message::peek;
-use crate::api::node::node_query::NodeQuery;
+use crate::api::node::node_query::{EndedShovelsQuery, ShovelRestart, ShovelsQuery};
 use crate::api::node::peers;
 use crate::api::queue::queue_stats;
 use crate::api::topology::policies;
@@ -16,7 +16,6 @@ use crate::api::web::auth::ApiUser;
 use crate::api::web::error::ApiError;
 use crate::api::web::request::ApiRequest;
 use crate::api::{Api, Context};
-use leveret_api_types::shovels::EndedShovel;
 use leveret_base::Timestamp;
 use leveret_http::{ClusterServices, ShovelRefused, ShovelResult, TimeLimits};
 use leveret_queue::set::QueueStats;
@@ -120,11 +119,11 @@ async fn start_shovel(
     }
     if before.is_some() && before == defined() {
         // Restart only an unchanged definition. A new or changed shovel starts by itself, and may already have consumed messages.
-        let request = NodeQuery::RestartShovel {
+        let request = ShovelRestart {
             vhost: vhost.to_owned(),
             name: name.to_owned(),
         };
-        peers::query_all(&context, &request).await;
+        peers::ask_all(&context, request).await;
     }
     Ok(())
 }
@@ -132,24 +131,17 @@ async fn start_shovel(
 async fn shovel_status(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Value> {
     let context = context(api, ApiUser::operator());
     shovels::stored(&context, vhost, name).ok()?;
-    let rows = peers::query_rows(&context, &NodeQuery::Shovels).await;
-    let mut rows = rows
-        .into_iter()
-        .filter(|row| row["vhost"] == vhost && row["name"] == name);
+    let mut rows = peers::ask_rows(&context, ShovelsQuery {}).await.into_iter();
+    let row = rows.find(|row| row.vhost == vhost && row.name == name);
     // No node lists a shovel that is defined but has not started yet.
-    Some(rows.next().unwrap_or_else(|| json!({"state": "starting"})))
+    Some(row.map_or_else(|| json!({"state": "starting"}), |row| json!(row)))
 }
 
 async fn shovel_result(api: &Arc<Api>, vhost: &str, name: &str) -> Option<ShovelResult> {
-    let responses =
-        peers::query_all(&context(api, ApiUser::operator()), &NodeQuery::EndedShovels).await;
-    let rows = responses
-        .into_iter()
-        .filter_map(|(.., rows)| serde_json::from_value::<Vec<EndedShovel>>(rows).ok());
-    let rows = rows
-        .flatten()
-        .filter(|row| row.vhost == vhost && row.name == name);
-    rows.max_by_key(|row| row.ended_at).map(|row| ShovelResult {
+    let mut rows = peers::ask_rows(&context(api, ApiUser::operator()), EndedShovelsQuery {}).await;
+    rows.retain(|row| row.vhost == vhost && row.name == name);
+    let last = rows.into_iter().max_by_key(|row| row.ended_at);
+    last.map(|row| ShovelResult {
         ended_at: Timestamp(row.ended_at),
         stopped: row.stopped,
         forwarded: row.forwarded,

@@ -25,8 +25,8 @@ pub fn add_former_names(request: &NodeQuery, response: &mut Value) {
                 ("action", "next"),
             ],
         ),
-        NodeQuery::Shovels => (response, &[("examined", "looked_at")]),
-        NodeQuery::EndedShovels => (response, &[("skipped", "stayed")]),
+        NodeQuery::Shovels(_) => (response, &[("examined", "looked_at")]),
+        NodeQuery::EndedShovels(_) => (response, &[("skipped", "stayed")]),
         _ => return,
     };
     for row in rows.as_array_mut().into_iter().flatten() {

@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 
 use super::connections;
 use crate::api::message::history::SampleRanges;
-use crate::api::node::node_query::{ConsumersQuery, NodeQuery};
+use crate::api::node::node_query::{ConsumersQuery, HoldersQuery};
 use crate::api::node::peers::{self, ClientFilter, ClientKey};
 use crate::api::statistics::samples::{MESSAGES, SampledObject, messages};
 use crate::api::web::error::ApiError;
@@ -304,15 +304,11 @@ pub async fn consumers_of(context: &Context, record: &QueueRecord) -> Vec<Consum
 /// Returns the queue's consumers that the user may see, by consumer ID.
 pub async fn consumers_by_id(context: &Context, record: &QueueRecord) -> Map<String, Value> {
     let filter = peers::visibility_filter(context, Some(record.vhost.to_string()));
-    let request = NodeQuery::Holders {
+    let request = HoldersQuery {
         filter,
         queue: Some(record.id.0),
     };
-    let mut consumers_by_id = Map::new();
-    for (_, _, response) in peers::query_all(context, &request).await {
-        if let Value::Object(more) = response {
-            consumers_by_id.extend(more);
-        }
-    }
-    consumers_by_id
+    let responses = peers::ask_all(context, request).await.into_iter();
+    let rows = responses.flat_map(|(.., rows)| rows);
+    rows.map(|(id, row)| (id, json!(row))).collect()
 }

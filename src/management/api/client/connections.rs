@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::api::message::history::SampleRanges;
-use crate::api::node::node_query::{ConnectionAction, NodeQuery};
+use crate::api::node::node_query::{ConnectionAction, ConnectionClose};
 use crate::api::node::peers::{self, ClientFilter, ClientKey, ClientKind};
 use crate::api::statistics::samples::{BYTES, SampledObject, bytes};
 use crate::api::web::auth::UserOrigin;
@@ -146,11 +146,11 @@ async fn close_on_its_node(context: &Context, key: &ClientKey) {
         close_local(&context.api, key.session, reason);
         return;
     }
-    let request = NodeQuery::Close {
+    let request = ConnectionClose {
         session: key.session.0,
         reason: reason.to_owned(),
     };
-    peers::query_others(context, &request, Some(&[key.node])).await;
+    peers::query_peer(context, key.node, &request.into()).await;
 }
 
 /// Closes a connection on this node. Returns whether it existed.

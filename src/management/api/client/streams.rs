@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::{channels, connections};
 use crate::api::message::history::SampleRanges;
-use crate::api::node::node_query::NodeQuery;
+use crate::api::node::node_query::ProtocolDetailsQuery;
 use crate::api::node::peers::{self, ClientFilter, ClientKind};
 use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::json::{self as values, elements};
@@ -93,7 +93,7 @@ async fn details(context: &Context, protocol: &str, name: Option<&str>) -> Vec<V
         ..peers::visibility_filter(context, context.vhost_filter())
     };
     let protocol = protocol.to_owned();
-    peers::query_rows(context, &NodeQuery::ProtocolDetails { protocol, filter }).await
+    peers::ask_rows(context, ProtocolDetailsQuery { protocol, filter }).await
 }
 
 /// `GET connections/NAME/sessions`

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::api::node::node_query::NodeQuery;
+use crate::api::node::node_query::{FederationLinkRestart, FederationLinksQuery};
 use crate::api::node::peers;
 use crate::api::{Api, Context, HandlerResult};
 use leveret_api_types::rows::FederationLinkRow;
@@ -13,42 +13,36 @@ use leveret_federation::{LinkKind, LinkState, LinkView, defined_links};
 
 /// Lists the links, or with `/state/down` those that are neither starting nor running.
 pub async fn list_all(context: &Context) -> HandlerResult {
-    let mut rows = peers::query_rows(context, &NodeQuery::FederationLinks).await;
+    let mut rows = peers::ask_rows(context, FederationLinksQuery {}).await;
     // For a moment during a handover, two nodes may list a link or none.
     let mut listed = BTreeSet::new();
-    rows.retain(|row| listed.insert(row["id"].to_string()));
+    rows.retain(|row| listed.insert(row.id.clone()));
     let defined = context.read_topology(defined_links);
     let starting = defined
         .values()
         .map(|link| row(&context.api, &LinkView::starting(link)));
-    rows.extend(starting.filter(|row| !listed.contains(&row["id"].to_string())));
+    rows.extend(starting.filter(|row| !listed.contains(&row.id)));
     let only_down = context.path().ends_with(&["state", "down"]);
-    rows.retain(|row| {
-        let vhost = row["vhost"].as_str().unwrap_or_default();
-        context.lists_vhost(vhost) && (!only_down || row["status"] == "error")
-    });
-    context.list_response(rows)
+    rows.retain(|row| context.lists_vhost(&row.vhost) && (!only_down || row.status == "error"));
+    context.list_response(rows.iter().map(|row| json!(row)).collect())
 }
 
 /// Restarts a link on whichever node runs it now.
 pub async fn restart(context: &Context, vhost: &str, id: &str) -> HandlerResult {
-    let request = NodeQuery::RestartFederationLink {
+    let request = FederationLinkRestart {
         vhost: vhost.to_owned(),
         id: id.to_owned(),
     };
-    peers::restart_link(context, &request).await
+    peers::restart_link(context, request).await
 }
 
 /// Returns the status of the links on this node.
-pub fn local_rows(api: &Api) -> Value {
-    api.federation
-        .all()
-        .iter()
-        .map(|view| row(api, view))
-        .collect()
+pub fn local_rows(api: &Api) -> Vec<FederationLinkRow> {
+    let views = api.federation.all();
+    views.iter().map(|view| row(api, view)).collect()
 }
 
-fn row(api: &Api, view: &LinkView) -> Value {
+fn row(api: &Api, view: &LinkView) -> FederationLinkRow {
     let (key, progress) = (&view.definition.key, &view.progress);
     let if_kind = |kind: LinkKind, text: &str| (key.kind == kind).then(|| text.to_owned());
     let connection =
@@ -57,7 +51,7 @@ fn row(api: &Api, view: &LinkView) -> Value {
         let name = format!("{connection} (1)");
         json!({"name": name, "number": 1, "node": api.names.node, "vhost": key.vhost, "state": "running"})
     };
-    json!(FederationLinkRow {
+    FederationLinkRow {
         id: key.id(),
         node: api.names.node.clone(),
         vhost: key.vhost.clone(),
@@ -80,5 +74,5 @@ fn row(api: &Api, view: &LinkView) -> Value {
             LinkState::Starting | LinkState::Running => None,
         },
         warning: view.warning().map(str::to_owned),
-    })
+    }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value, json};
 
-use crate::api::node::node_query::NodeQuery;
+use crate::api::node::node_query::{EndedShovelsQuery, ShovelRestart, ShovelsQuery};
 use crate::api::node::peers;
 use crate::api::topology::policies;
 use crate::api::web::error::ApiError;
@@ -42,11 +42,11 @@ pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult
 
 pub async fn restart_anywhere(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     stored(context, vhost, name)?;
-    let request = NodeQuery::RestartShovel {
+    let request = ShovelRestart {
         vhost: vhost.to_owned(),
         name: name.to_owned(),
     };
-    peers::restart_link(context, &request).await
+    peers::restart_link(context, request).await
 }
 
 /// The body keys that turn a rewind request into a copy.
@@ -121,9 +121,10 @@ pub async fn start_copy(
 
 /// Whether a shovel has terminated, and so will not restart by itself soon.
 async fn is_terminated(context: &Context, vhost: &str, name: &str) -> bool {
-    let rows = peers::query_rows(context, &NodeQuery::Shovels).await;
-    let mut rows = rows.iter();
-    rows.any(|row| row["vhost"] == vhost && row["name"] == name && row["state"] == "terminated")
+    let mut rows = peers::ask_rows(context, ShovelsQuery {}).await;
+    rows.retain(|row| row.vhost == vhost && row.name == name);
+    rows.iter()
+        .any(|row| matches!(row.state, ShovelRowState::Terminated { .. }))
 }
 
 /// Returns a shovel's stored definition, or fails with 404.
@@ -136,38 +137,30 @@ pub fn stored(context: &Context, vhost: &str, name: &str) -> Result<AMQPValue, A
 }
 
 pub async fn list_all(context: &Context) -> HandlerResult {
-    let mut rows = peers::query_rows(context, &NodeQuery::Shovels).await;
+    let mut rows = peers::ask_rows(context, ShovelsQuery {}).await;
     rows.extend(starting_rows(&context.api, &rows));
-    rows.retain(|row| context.lists_vhost(row["vhost"].as_str().unwrap_or_default()));
-    context.list_response(rows)
+    rows.retain(|row| context.lists_vhost(&row.vhost));
+    context.list_response(rows.iter().map(|row| json!(row)).collect())
 }
 
 /// Returns rows for the shovels that are defined but run on no node, because they are still being assigned to one.
-fn starting_rows(api: &Api, running: &[Value]) -> Vec<Value> {
-    let running: BTreeSet<_> = running
-        .iter()
-        .map(|row| (row["vhost"].as_str(), row["name"].as_str()))
-        .collect();
+fn starting_rows(api: &Api, running: &[ShovelRow]) -> Vec<ShovelRow> {
+    let running: BTreeSet<_> = running.iter().map(|row| (&row.vhost, &row.name)).collect();
     api.read_topology(|topology| {
-        let waiting = topology
-            .parameter_table()
-            .parameters_of(COMPONENT)
-            .map(|(key, _)| key);
-        let waiting =
-            waiting.filter(|(_, vhost, name)| !running.contains(&(Some(vhost), Some(name))));
+        let parameters = topology.parameter_table();
+        let defined = parameters.parameters_of(COMPONENT).map(|(key, _)| key);
+        let waiting = defined.filter(|key| !running.contains(&(&key.1, &key.2)));
         let row = |key: &ParameterKey| {
-            let runner = topology
-                .parameter_table()
-                .runner_of(key)
-                .and_then(|node| topology.members().node(node));
-            json!(ShovelRow {
+            let runner = parameters.runner_of(key);
+            let runner = runner.and_then(|node| topology.members().node(node));
+            ShovelRow {
                 node: runner.map_or(&api.names.node, |node| &node.name).clone(),
                 timestamp: date_and_time(WallClock.now().0 / 1000),
                 name: key.2.clone(),
                 vhost: key.1.clone(),
                 kind: "dynamic".to_owned(),
                 state: ShovelRowState::Starting,
-            })
+            }
         };
         waiting.map(row).collect()
     })
@@ -175,35 +168,30 @@ fn starting_rows(api: &Api, running: &[Value]) -> Vec<Value> {
 
 /// `GET leveret/shovels/VHOST`: the results of shovels that have ended, newest first.
 pub async fn ended(context: &Context, vhost: &str) -> HandlerResult {
-    let mut rows = peers::query_rows(context, &NodeQuery::EndedShovels).await;
-    rows.retain(|row| row["vhost"] == vhost);
-    rows.sort_by_key(|row| std::cmp::Reverse(row["ended_at"].as_u64()));
-    context.list_response(rows)
+    let mut rows = peers::ask_rows(context, EndedShovelsQuery {}).await;
+    rows.retain(|row| row.vhost == vhost);
+    rows.sort_by_key(|row| std::cmp::Reverse(row.ended_at));
+    context.list_response(rows.iter().map(|row| json!(row)).collect())
 }
 
 /// Returns the ended shovels that ran on this node.
-pub fn local_ended(api: &Api) -> Value {
-    let ended = api.shovels.finished().into_iter();
-    let row = |one: EndedShovel| {
-        json!(EndedShovel {
-            node: api.names.node.clone(),
-            ..one
-        })
+pub fn local_ended(api: &Api) -> Vec<EndedShovel> {
+    let row = |one: EndedShovel| EndedShovel {
+        node: api.names.node.clone(),
+        ..one
     };
-    ended.map(row).collect()
+    api.shovels.finished().into_iter().map(row).collect()
 }
 
 /// Returns the status of the shovels on this node.
-pub fn local_rows(api: &Api) -> Value {
-    let row = |view: ShovelView| {
-        json!(ShovelRow {
-            node: api.names.node.clone(),
-            timestamp: date_and_time(view.since.0 / 1000),
-            kind: shovel_type(&view.vhost).to_owned(),
-            name: view.name,
-            vhost: view.vhost,
-            state: view.state,
-        })
+pub fn local_rows(api: &Api) -> Vec<ShovelRow> {
+    let row = |view: ShovelView| ShovelRow {
+        node: api.names.node.clone(),
+        timestamp: date_and_time(view.since.0 / 1000),
+        kind: shovel_type(&view.vhost).to_owned(),
+        name: view.name,
+        vhost: view.vhost,
+        state: view.state,
     };
     api.shovels.all().into_iter().map(row).collect()
 }

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::node_query::{AlarmsQuery, NodeQuery, Query};
+use super::node_query::{AlarmsQuery, NodeQuery, Query, SetsQuery};
 use super::peers;
 use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::list;
@@ -117,7 +117,7 @@ pub async fn reached_target(context: &Context) -> HandlerResult {
     let target = context.api.options.target_size.max(1);
     let mut online = 1;
     if target > 1 {
-        online += peers::query_others(context, &NodeQuery::Sets, None)
+        online += peers::query_others(context, &SetsQuery {}.into(), None)
             .await
             .len();
     }

@@ -1,7 +1,7 @@
 //! The management API's requests to other nodes. Nodes of different releases exchange them, so their JSON must not change. A field that
 //! an earlier release leaves out has a default.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use leveret_control::peer::control::PeerService;
 use leveret_control::{JsonEncoding, ServiceRequest};
@@ -12,7 +12,8 @@ use super::peers::ClientFilter;
 use super::{events, health, log, overview};
 use crate::api::doctor::MemberReport;
 use crate::api::message::{history::SampleRanges, peek::PartResponse};
-use leveret_api_types::rows::{ConsumerRow, NodeReport};
+use leveret_api_types::rows::{ConsumerRow, FederationLinkRow, NodeReport};
+use leveret_api_types::shovels::{EndedShovel, ShovelRow};
 use leveret_api_types::{sets::ReplicaStatus, trace::TracePage};
 use leveret_pubsub::push::DeliveryStats;
 
@@ -25,19 +26,29 @@ pub trait Query: Into<NodeQuery> {
     }
 }
 
-/// Declares each [`Query`]: its variant of [`NodeQuery`], its name, its fields and its response.
+/// Declares [`NodeQuery`]. Each [`Query`] has its variant, its name, its fields and its response. The variants after `@untyped` have no
+/// type of response.
 macro_rules! queries {
-    ($($(#[$doc:meta])* $variant:ident: $name:ident { $($(#[$meta:meta])* $field:ident: $kind:ty),* $(,)? } -> $response:ty;)*) => {$(
-        $(#[$doc])*
+    (
+        $($(#[$outer:meta])* $variant:ident: $name:ident { $($(#[$meta:meta])* $field:ident: $kind:ty),* $(,)? } -> $response:ty;)*
+        @untyped $($untyped:tt)*
+    ) => {
+        /// A request for one node's data, or for an action on that node. [`super::peers`] sends and answers it.
         #[derive(Debug, Serialize, Deserialize)]
-        pub struct $name { $($(#[$meta])* pub $field: $kind),* }
+        #[serde(tag = "what", rename_all = "lowercase")]
+        pub enum NodeQuery { $($(#[$outer])* $variant($name),)* $($untyped)* }
 
-        impl From<$name> for NodeQuery {
-            fn from(query: $name) -> Self { Self::$variant(query) }
-        }
+        $(
+            #[derive(Debug, Serialize, Deserialize)]
+            pub struct $name { $($(#[$meta])* pub $field: $kind),* }
 
-        impl Query for $name { type Response = $response; }
-    )*};
+            impl From<$name> for NodeQuery {
+                fn from(query: $name) -> Self { Self::$variant(query) }
+            }
+
+            impl Query for $name { type Response = $response; }
+        )*
+    };
 }
 
 queries! {
@@ -48,6 +59,7 @@ queries! {
     Messages: MessagesQuery { set: u32, queue: u64, asked: HashMap<String, String> } -> PartResponse;
     Trace: TraceSearch { vhost: String, asked: HashMap<String, String> } -> Option<TracePage>;
     /// The response says for each session whether it existed.
+    #[serde(rename = "act on connections")]
     ActOnConnections: ConnectionAction { action: String, sessions: Vec<u64>, reason: Option<String> } -> Vec<bool>;
     Node: ReportQuery { #[serde(default)] memory: bool, #[serde(default)] ranges: SampleRanges } -> NodeReport;
     Overview: OverviewQuery {
@@ -62,94 +74,44 @@ queries! {
     Events: EventsQuery {} -> Vec<events::ClusterEvent>;
     /// The fields are the parameters of `GET /api/leveret/log`.
     Log: LogQuery { level: String, text: Option<String>, count: u64, after: Option<String>, wait_ms: u64 } -> log::LogPage;
+    #[serde(rename = "log level")]
     LogLevel: LogLevelChange { level: Option<String> } -> log::LevelResult;
     /// `threshold` is the number of seconds after which a queue counts as stalled. Nodes of 0.5.0 name it `patience`.
     Doctor: DoctorQuery { #[serde(rename = "patience")] threshold: u64 } -> MemberReport;
-}
+    /// The consumers by their IDs.
+    Holders: HoldersQuery { #[serde(default)] filter: ClientFilter, queue: Option<u64> } -> BTreeMap<String, ConsumerRow>;
+    /// The response says whether the connection existed.
+    Close: ConnectionClose { session: u64, reason: String } -> bool;
+    /// Each protocol defines its own rows.
+    #[serde(rename = "protocol details")]
+    ProtocolDetails: ProtocolDetailsQuery { protocol: String, filter: ClientFilter } -> Vec<Value>;
+    Sets: SetsQuery {} -> Vec<u32>;
+    Shovels: ShovelsQuery {} -> Vec<ShovelRow>;
+    #[serde(rename = "ended shovels")]
+    EndedShovels: EndedShovelsQuery {} -> Vec<EndedShovel>;
+    #[serde(rename = "restart shovel")]
+    RestartShovel: ShovelRestart { vhost: String, name: String } -> bool;
+    #[serde(rename = "federation links")]
+    FederationLinks: FederationLinksQuery {} -> Vec<FederationLinkRow>;
+    #[serde(rename = "restart federation link")]
+    RestartFederationLink: FederationLinkRestart { vhost: String, id: String } -> bool;
 
-/// A request for one node's data, or for an action on that node. [`super::peers`] sends and answers it.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(tag = "what", rename_all = "lowercase")]
-pub enum NodeQuery {
+    @untyped
     Connections(ClientQuery),
     Channels(ClientQuery),
-    Consumers(ConsumersQuery),
-    /// The consumers by their IDs.
-    Holders {
-        #[serde(default)]
-        filter: ClientFilter,
-        queue: Option<u64>,
-    },
-    Publishers(PublishersQuery),
-    Messages(MessagesQuery),
-    Trace(TraceSearch),
-    Close {
-        session: u64,
-        reason: String,
-    },
-    #[serde(rename = "act on connections")]
-    ActOnConnections(ConnectionAction),
-    Node(ReportQuery),
-    Overview(OverviewQuery),
-    Vhosts {
-        vhost: Option<String>,
-        #[serde(default)]
-        ranges: SampleRanges,
-    },
+    Vhosts { vhost: Option<String>, #[serde(default)] ranges: SampleRanges },
     /// Each row is a vhost and a name.
-    Exchanges {
-        rows: Vec<(String, String)>,
-        #[serde(default)]
-        ranges: SampleRanges,
-    },
+    Exchanges { rows: Vec<(String, String)>, #[serde(default)] ranges: SampleRanges },
     /// Each row is a queue and a broker set.
-    Queues {
-        rows: Vec<(u64, u32)>,
-        #[serde(default)]
-        ranges: SampleRanges,
-    },
-    Subscriptions(SubscriptionsQuery),
+    Queues { rows: Vec<(u64, u32)>, #[serde(default)] ranges: SampleRanges },
     #[serde(rename = "clear auth cache")]
     ClearAuthCache,
-    #[serde(rename = "protocol details")]
-    ProtocolDetails {
-        protocol: String,
-        filter: ClientFilter,
-    },
     /// Resets the statistics.
     Reset,
     /// The counts of login attempts.
-    Attempts {
-        #[serde(default)]
-        reset: bool,
-    },
-    Alarms(AlarmsQuery),
-    Sets,
-    Replicas(ReplicasQuery),
-    Tier {
-        request: super::tier::TierRequest,
-    },
+    Attempts { #[serde(default)] reset: bool },
+    Tier { request: super::tier::TierRequest },
     Configuration,
-    Events(EventsQuery),
-    Log(LogQuery),
-    #[serde(rename = "log level")]
-    LogLevel(LogLevelChange),
-    Doctor(DoctorQuery),
-    Shovels,
-    #[serde(rename = "ended shovels")]
-    EndedShovels,
-    #[serde(rename = "restart shovel")]
-    RestartShovel {
-        vhost: String,
-        name: String,
-    },
-    #[serde(rename = "federation links")]
-    FederationLinks,
-    #[serde(rename = "restart federation link")]
-    RestartFederationLink {
-        vhost: String,
-        id: String,
-    },
     /// The request of a later release. Its response is null.
     #[serde(other)]
     Unknown,

@@ -182,13 +182,10 @@ async fn handle_request(api: &Arc<Api>, request: &NodeQuery) -> Value {
                 &found.into_iter().map(|(_, row)| row).collect::<Vec<_>>(),
             )
         }
-        NodeQuery::Holders { filter, queue } => {
-            let found = channels::consumers(api, filter, *queue).await.into_iter();
-            Value::Object(
-                found
-                    .map(|(id, row)| (id.to_string(), json!(row)))
-                    .collect(),
-            )
+        NodeQuery::Holders(query) => {
+            let found = channels::consumers(api, &query.filter, query.queue).await;
+            let by_id = found.into_iter().map(|(id, row)| (id.to_string(), row));
+            respond(query, &by_id.collect())
         }
         NodeQuery::Publishers(query) => respond(
             query,
@@ -196,8 +193,9 @@ async fn handle_request(api: &Arc<Api>, request: &NodeQuery) -> Value {
         ),
         NodeQuery::Messages(query) => respond(query, &peek::read_local_part(api, query).await),
         NodeQuery::Trace(query) => respond(query, &trace::search_local(api, query).await),
-        NodeQuery::Close { session, reason } => {
-            connections::close_local(api, SessionId(*session), reason).into()
+        NodeQuery::Close(query) => {
+            let existed = connections::close_local(api, SessionId(query.session), &query.reason);
+            respond(query, &existed)
         }
         NodeQuery::ActOnConnections(query) => respond(query, &connections::act_locally(api, query)),
         NodeQuery::Node(query) => {
@@ -209,13 +207,13 @@ async fn handle_request(api: &Arc<Api>, request: &NodeQuery) -> Value {
         NodeQuery::Queues { rows, ranges } => queue_stats::local_stats(api, rows, *ranges),
         NodeQuery::Subscriptions(query) => respond(query, &topics::local_stats(api, &query.rows)),
         NodeQuery::ClearAuthCache => logins::clear_local_cache(api),
-        NodeQuery::ProtocolDetails { protocol, filter } => {
-            crate::api::client::streams::local_details(api, filter, protocol).await
+        NodeQuery::ProtocolDetails(query) => {
+            crate::api::client::streams::local_details(api, &query.filter, &query.protocol).await
         }
         NodeQuery::Reset => overview::reset_local(api),
         NodeQuery::Attempts { reset } => overview::local_attempts(api, *reset),
         NodeQuery::Alarms(query) => respond(query, &health::local_alarm_rows(api)),
-        NodeQuery::Sets => health::running_sets(api).into(),
+        NodeQuery::Sets(query) => respond(query, &health::running_sets(api)),
         NodeQuery::Tier { request } => super::tier::handle_local(api, request).await,
         NodeQuery::Replicas(query) => respond(query, &sets::local_replicas(api)),
         NodeQuery::Configuration => configuration::local_configuration(api),
@@ -226,11 +224,15 @@ async fn handle_request(api: &Arc<Api>, request: &NodeQuery) -> Value {
             let threshold = Duration::from_secs(query.threshold);
             respond(query, &doctor::local_report(api, threshold).await)
         }
-        NodeQuery::Shovels => shovels::local_rows(api),
-        NodeQuery::EndedShovels => shovels::local_ended(api),
-        NodeQuery::RestartShovel { vhost, name } => api.shovels.restart(vhost, name).into(),
-        NodeQuery::FederationLinks => federation::local_rows(api),
-        NodeQuery::RestartFederationLink { vhost, id } => api.federation.restart(vhost, id).into(),
+        NodeQuery::Shovels(query) => respond(query, &shovels::local_rows(api)),
+        NodeQuery::EndedShovels(query) => respond(query, &shovels::local_ended(api)),
+        NodeQuery::RestartShovel(query) => {
+            respond(query, &api.shovels.restart(&query.vhost, &query.name))
+        }
+        NodeQuery::FederationLinks(query) => respond(query, &federation::local_rows(api)),
+        NodeQuery::RestartFederationLink(query) => {
+            respond(query, &api.federation.restart(&query.vhost, &query.id))
+        }
         NodeQuery::Unknown => Value::Null,
     }
 }
@@ -281,19 +283,15 @@ pub async fn ask_node<Q: Query>(
 }
 
 /// Returns the rows of all nodes, for a request whose response is a list.
-pub async fn query_rows(context: &Context, request: &NodeQuery) -> Vec<Value> {
-    let responses = query_all(context, request).await.into_iter();
-    let rows = responses.flat_map(|(.., rows)| match rows {
-        Value::Array(rows) => rows,
-        _ => Vec::new(),
-    });
-    rows.collect()
+pub async fn ask_rows<R>(context: &Context, query: impl Query<Response = Vec<R>>) -> Vec<R> {
+    let responses = ask_all(context, query).await.into_iter();
+    responses.flat_map(|(.., rows)| rows).collect()
 }
 
 /// Asks all nodes to restart a link. Fails with 404 if none of them runs it.
-pub async fn restart_link(context: &Context, request: &NodeQuery) -> HandlerResult {
-    let responses = query_all(context, request).await;
-    require_found(responses.iter().any(|(.., restarted)| restarted == true))?;
+pub async fn restart_link(context: &Context, query: impl Query<Response = bool>) -> HandlerResult {
+    let responses = ask_all(context, query).await;
+    require_found(responses.iter().any(|(.., restarted)| *restarted))?;
     Ok(ApiResponse::NoContent)
 }
 
