@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use leveret::base::date_and_time;
 use leveret::cluster::peer::control::{PeerRequest, PeerResponse};
@@ -90,109 +90,94 @@ pub fn render(response: PeerResponse, request: &PeerRequest, json: bool) -> Resu
 /// The number of decisions in the table. JSON has all that the node remembers.
 const DECISIONS_SHOWN: usize = 20;
 
-/// The parts of a status, with their titles and columns. A column is a field, and perhaps `:` and another heading.
+/// Renders a table with a line for each of `$rows`, or nothing if there are none.
+macro_rules! table {
+    ($title:literal, $row:ident in $rows:expr => $($heading:literal: $cell:expr),+) => {{
+        let mut lines = vec![vec![$($heading.to_owned()),+]];
+        lines.extend($rows.iter().map(|$row| vec![$(ToString::to_string(&$cell)),+]));
+        match lines.len() {
+            1 => String::new(),
+            _ => format!("{}\n  {}\n\n", $title, align_columns(&lines).join("\n  ")),
+        }
+    }};
+}
+
+fn sorted<T, K: Ord>(rows: &[T], key: impl Fn(&T) -> K) -> Vec<&T> {
+    let mut rows = Vec::from_iter(rows);
+    rows.sort_by_key(|row| key(row));
+    rows
+}
+
+/// Returns a text with its control characters made visible.
+fn text(raw: &str) -> String {
+    let visible = |character: char| match character.is_control() {
+        true => character.escape_default().to_string(),
+        false => character.to_string(),
+    };
+    raw.chars().map(visible).collect()
+}
+
+fn size(bytes: u64) -> String {
+    match bytes >> 30 {
+        0 => format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)),
+        _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
+    }
+}
+
+/// Returns a figure with its unit, or nothing if it is unknown.
+fn figure(value: Option<impl std::fmt::Display>, unit: &str) -> String {
+    value.map_or_else(String::new, |value| format!("{value}{unit}"))
+}
+
 #[rustfmt::skip]
-const SECTIONS: [(&str, &str, &str); 14] = [
-    ("nodes", "Nodes", "id,name,address,state,here:status"),
-    ("zones", "Zones and roles", "node,zone,role"),
-    ("zoning", "Settings for zones", "quorum,main_zone"),
-    ("homes", "Home zones of the broker sets", "set,zone"),
-    ("sets", "Broker sets", "id,members,leader_should_be:preferred leader,queues"),
-    ("replicas", "Replicas (set 0 is the topology)", "set,node,role,term,last_entry,committed,applied,group:voters and learners"),
-    ("snapshots", "Replicas that are catching up", "set,leader,node,percent:done,sent_bytes:sent,remaining_seconds:remaining"),
-    ("queues", "Queues in more than one broker set", "vhost,name,parts"),
-    ("moves", "Moving queues", "vhost,name,from,to,copied_bytes:copied,total_bytes:size"),
-    ("pins", "Pinned queues", "vhost,name,parts"),
-    ("balance", "Scheduling", "mode,waiting:why it waits"),
-    ("loads", "Load of the broker sets",
-        "set,state,utilisation,rate,commit_micros:commit time,message_bytes:messages,log_bytes:log,disk_used"),
-    ("resources", "Load of the nodes", "node,cpu,disk_used,disk_headroom"),
-    ("decisions", "Recent decisions", "time:time (UTC),text:decision"),
-];
-
-fn node_name(status: &ClusterStatus, id: &Value) -> String {
-    let node = status
-        .nodes
-        .iter()
-        .find(|node| *id == node.id && !node.name.is_empty());
-    node.map_or_else(|| format!("#{id}"), |node| node.name.clone())
-}
-
-/// Returns a figure with its unit, a node's name, or a text with its control characters made visible.
-fn cell(status: &ClusterStatus, row: &Value, field: &str) -> String {
-    let value = &row[field];
-    match (field, value, value.as_u64()) {
-        // A follower would only repeat its leader's list.
-        ("group", ..) if row["role"] == "follower" => String::new(),
-        (_, Value::Array(ids), _) => {
-            Vec::from_iter(ids.iter().map(|id| node_name(status, id))).join(",")
-        }
-        ("leader_should_be" | "leader" | "node", ..) => node_name(status, value),
-        ("utilisation" | "cpu" | "disk_used" | "percent", _, Some(percent)) => {
-            format!("{percent} %")
-        }
-        ("rate", _, Some(rate)) => format!("{rate}/s"),
-        ("commit_micros", _, Some(micros)) => format!("{:.1} ms", micros as f64 / 1e3),
-        (.., Some(bytes)) if field.ends_with("_bytes") || field == "disk_headroom" => {
-            match bytes >> 30 {
-                0 => format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)),
-                _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
-            }
-        }
-        ("remaining_seconds", _, Some(seconds)) => format!("{seconds} s"),
-        ("time", _, Some(millis)) => date_and_time(millis / 1000),
-        (.., Some(number)) => number.to_string(),
-        ("here", ..) if value == "away" => "unreachable".to_owned(),
-        ("state", ..) if value == "no_quorum" => "unavailable".to_owned(),
-        ("mode", Value::Null, _) => "unknown".to_owned(),
-        ("waiting" | "main_zone", Value::Null, _) => "-".to_owned(),
-        _ => {
-            let visible = |character: char| match character.is_control() {
-                true => character.escape_default().to_string(),
-                false => character.to_string(),
-            };
-            value
-                .as_str()
-                .unwrap_or_default()
-                .chars()
-                .map(visible)
-                .collect()
-        }
-    }
-}
-
 fn tables(status: &ClusterStatus) -> String {
-    let (mut out, parts) = (String::new(), json!(status));
-    for (part, title, columns) in SECTIONS {
-        let columns = Vec::from_iter(
-            columns
-                .split(',')
-                .map(|column| column.split_once(':').unwrap_or((column, column))),
-        );
-        let mut rows = match &parts[part] {
-            Value::Array(rows) if !rows.is_empty() => Vec::from_iter(rows),
-            row @ Value::Object(_) => vec![row],
-            _ => continue,
-        };
-        rows.sort_by_key(|row| row[columns[0].0].as_u64());
-        if part == "decisions" {
-            rows.drain(..rows.len().saturating_sub(DECISIONS_SHOWN));
-        }
-        let cells =
-            |row: &Value| Vec::from_iter(columns.iter().map(|(field, _)| cell(status, row, field)));
-        let headings = Vec::from_iter(columns.iter().map(|(_, heading)| heading.replace('_', " ")));
-        let rows = Vec::from_iter([headings].into_iter().chain(rows.into_iter().map(cells)));
-        out += &format!("{title}\n");
-        for line in align_columns(&rows) {
-            out += &format!("  {line}\n");
-        }
-        out += "\n";
-    }
-    out
+    let node = |id: u64| {
+        let known = status.nodes.iter().find(|node| node.id == id && !node.name.is_empty());
+        known.map_or_else(|| format!("#{id}"), |node| node.name.clone())
+    };
+    let nodes = |ids: &[u64]| Vec::from_iter(ids.iter().copied().map(node)).join(",");
+    let decisions = sorted(&status.decisions, |row| row.time);
+    [
+        table!("Nodes", row in sorted(&status.nodes, |row| row.id) => "id": row.id, "name": text(&row.name), "address": text(&row.address),
+            "state": text(&row.state), "status": text(if row.here == "away" { "unreachable" } else { row.here.as_str() })),
+        table!("Zones and roles", row in sorted(&status.zones, |row| row.node) =>
+            "node": node(row.node), "zone": text(row.zone.as_deref().unwrap_or_default()), "role": text(&row.role)),
+        table!("Settings for zones", row in status.zoning =>
+            "quorum": text(&row.quorum), "main zone": text(row.main_zone.as_deref().unwrap_or("-"))),
+        table!("Home zones of the broker sets", row in sorted(&status.homes, |row| row.set) => "set": row.set, "zone": text(&row.zone)),
+        table!("Broker sets", row in sorted(&status.sets, |row| row.id) =>
+            "id": row.id, "members": nodes(&row.members), "preferred leader": node(row.leader_should_be), "queues": row.queues),
+        table!("Replicas (set 0 is the topology)", row in sorted(&status.replicas, |row| row.set) => "set": row.set, "node": node(row.node),
+            "role": text(&row.role), "term": row.term, "last entry": row.last_entry, "committed": row.committed, "applied": row.applied,
+            // A follower would only repeat its leader's list.
+            "voters and learners": if row.role == "follower" { String::new() } else { nodes(&row.group) }),
+        table!("Replicas that are catching up", row in sorted(&status.snapshots, |row| row.set) =>
+            "set": row.set, "leader": node(row.leader), "node": node(row.node), "done": format!("{} %", row.percent),
+            "sent": size(row.sent_bytes), "remaining": figure(row.remaining_seconds, " s")),
+        table!("Queues in more than one broker set", row in status.queues =>
+            "vhost": text(&row.vhost), "name": text(&row.name), "parts": text(&row.parts)),
+        table!("Moving queues", row in status.moves => "vhost": text(&row.vhost), "name": text(&row.name),
+            "from": row.from, "to": row.to, "copied": size(row.copied_bytes), "size": size(row.total_bytes)),
+        table!("Pinned queues", row in status.pins => "vhost": text(&row.vhost), "name": text(&row.name), "parts": text(&row.parts)),
+        table!("Scheduling", row in status.balance =>
+            "mode": text(row.mode.as_deref().unwrap_or("unknown")), "why it waits": text(row.waiting.as_deref().unwrap_or("-"))),
+        table!("Load of the broker sets", row in sorted(&status.loads, |row| row.set) =>
+            "set": row.set, "state": text(if row.state == "no_quorum" { "unavailable" } else { row.state.as_str() }),
+            "utilisation": figure(row.utilisation, " %"), "rate": figure(row.rate, "/s"),
+            "commit time": figure(row.commit_micros.map(|micros| format!("{:.1}", micros as f64 / 1e3)), " ms"),
+            "messages": row.message_bytes.map(size).unwrap_or_default(), "log": row.log_bytes.map(size).unwrap_or_default(),
+            "disk used": figure(row.disk_used, " %")),
+        table!("Load of the nodes", row in sorted(&status.resources, |row| row.node) => "node": node(row.node),
+            "cpu": format!("{} %", row.cpu), "disk used": format!("{} %", row.disk_used), "disk headroom": size(row.disk_headroom)),
+        table!("Recent decisions", row in decisions[decisions.len().saturating_sub(DECISIONS_SHOWN)..] =>
+            "time (UTC)": date_and_time(row.time / 1000), "decision": text(&row.text)),
+    ].concat()
 }
 
 #[cfg(test)]
 mod test {
+    use serde_json::Value;
+
     use super::*;
 
     fn rendered(status: Value, json: bool) -> String {

@@ -245,7 +245,7 @@ pub fn pid(node: &str, name: &str, channel: u16) -> Value {
 }
 
 /// All connections, each with its pid.
-pub fn connections(call: &Invocation) -> Result<Vec<Value>, CommandFailure> {
+fn connections(call: &Invocation) -> Result<Vec<Value>, CommandFailure> {
     derive_columns(call, "/api/connections", |one: ConnectionRow, row| {
         row["pid"] = pid(&one.node, &one.name, 0);
     })

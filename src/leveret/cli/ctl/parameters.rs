@@ -1,9 +1,11 @@
 //! Commands for policies, operator policies, parameters, the cluster name and feature flags.
 
+use leveret_api_types::overview::FeatureFlag;
+use leveret_api_types::rows::{ExchangeRow, PolicyRow, QueueRow};
 use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
-use super::call::Invocation;
+use super::call::{Invocation, decode_body};
 use super::client::api_path;
 use super::listing::columns;
 use super::output::{CommandFailure, CommandOutput, Rows, exit};
@@ -233,11 +235,13 @@ fn list_policies_that_match(call: &Invocation) -> Result<CommandOutput, CommandF
     let object = call.find(&api_path(&[kind, vhost, name]))?;
     let object = object
         .ok_or_else(|| CommandFailure::error(exit::DATA, format!("no such object: {name}")))?;
-    let policies = as_text(call.list(&api_path(&["policies", vhost]))?, "definition");
-    let matching: Vec<Value> = policies
-        .into_iter()
-        .filter(|policy| policy["name"] == object["policy"])
-        .collect();
+    let applied = match kind {
+        "exchanges" => decode_body::<ExchangeRow>(&object)?.policy,
+        _ => decode_body::<QueueRow>(&object)?.policy,
+    };
+    let mut rows: Vec<PolicyRow> = call.get_as(&api_path(&["policies", vhost]))?;
+    rows.retain(|policy| applied.as_ref() == Some(&policy.name));
+    let matching = as_text(rows.iter().map(|row| json!(row)).collect(), "definition");
     Ok(CommandOutput::Rows(Rows::of(&POLICY_COLUMNS, &matching)))
 }
 
@@ -317,8 +321,9 @@ const FLAG_COLUMNS: [&str; 6] = [
 fn list_feature_flags(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let wanted = columns(call, &FLAG_COLUMNS, &["name", "state"])?;
     call.banner("Listing feature flags ...");
-    let mut rows = call.list("/api/feature-flags")?;
-    rows.sort_by_key(|row| row["name"].as_str().unwrap_or_default().to_owned());
+    let mut flags: Vec<FeatureFlag> = call.get_as("/api/feature-flags")?;
+    flags.sort_by(|one, other| one.name.cmp(&other.name));
+    let rows: Vec<_> = flags.iter().map(|flag| json!(flag)).collect();
     Ok(CommandOutput::Rows(Rows::of(&wanted, &rows)))
 }
 
@@ -336,13 +341,9 @@ fn enable_feature_flag(call: &Invocation) -> Result<CommandOutput, CommandFailur
     if reply.is_success() {
         return Ok(CommandOutput::Nothing);
     }
-    let flags = call.get(&api_path(&["feature-flags"]))?;
-    let mut names = flags
-        .as_array()
-        .into_iter()
-        .flatten()
-        .map(|flag| &flag["name"]);
-    Err(match name == "all" || names.any(|known| known == name) {
+    let flags: Vec<FeatureFlag> = call.get_as("/api/feature-flags")?;
+    let is_known = name == "all" || flags.iter().any(|flag| flag.name == name);
+    Err(match is_known {
         false => CommandFailure::error(
             exit::USAGE,
             format!("Feature flag '{name}' is not supported"),

@@ -1,13 +1,13 @@
 //! Commands that act on queues and connections, including those of `rabbitmq-queues` and `rabbitmq-streams`.
 
 use leveret_api_types::messages::MessagePage;
-use leveret_api_types::rows::QueueRow;
+use leveret_api_types::rows::{ConnectionRow, QueueRow};
 use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
 use super::call::{Invocation, api_failure, decode_body, no_vhost};
 use super::client::api_path;
-use super::listing::{connections, running_nodes};
+use super::listing::{self, running_nodes};
 use super::output::{CommandFailure, CommandOutput, Rows, check_failed, check_passed, exit};
 use super::spec::{CTL, CommandSpec, DIAG, QUEUES, STREAMS, spec};
 use crate::cli::message::no_queue;
@@ -192,17 +192,22 @@ fn close(call: &Invocation, names: &[String], reason: &str) -> Result<usize, Com
     Ok(closed)
 }
 
-fn names(rows: &[Value], predicate: impl Fn(&Value) -> bool) -> Vec<String> {
-    let rows = rows.iter().filter(|row| predicate(row));
-    let names = rows.filter_map(|row| row["name"].as_str());
-    names.map(str::to_owned).collect()
+/// Returns the names of the connections that match `predicate`.
+fn names(
+    call: &Invocation,
+    predicate: impl Fn(&ConnectionRow) -> bool,
+) -> Result<Vec<String>, CommandFailure> {
+    let rows: Vec<ConnectionRow> = call.get_as("/api/connections")?;
+    let matching = rows.into_iter().filter(predicate);
+    Ok(matching.map(|row| row.name).collect())
 }
 
 fn close_connection(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (pid, reason) = (call.arg("connection_pid"), call.arg("reason"));
     call.banner(format!("Closing connection {pid}, reason: {reason}..."));
-    let rows = connections(call)?;
-    let chosen = names(&rows, |row| row["pid"] == pid || row["name"] == pid);
+    let chosen = names(call, |row| {
+        listing::pid(&row.node, &row.name, 0) == pid || row.name == pid
+    })?;
     match close(call, &chosen, reason)? {
         0 => Err(CommandFailure::unavailable(format!("no connection {pid}"))),
         _ => Ok(CommandOutput::Nothing),
@@ -221,8 +226,7 @@ fn close_all_connections(call: &Invocation) -> Result<CommandOutput, CommandFail
             "Closing all connections in vhost {vhost}, reason: {reason}..."
         )),
     }
-    let rows = connections(call)?;
-    let mut chosen = names(&rows, |row| global || row["vhost"] == vhost);
+    let mut chosen = names(call, |row| global || row.vhost == vhost)?;
     if let Some(limit) = call.number("limit")?.filter(|limit| *limit > 0) {
         chosen.truncate(limit as usize);
     }
@@ -235,8 +239,7 @@ fn close_all_user_connections(call: &Invocation) -> Result<CommandOutput, Comman
     call.banner(format!(
         "Closing all connections of user {user}, reason: {reason}..."
     ));
-    let rows = connections(call)?;
-    let chosen = names(&rows, |row| row["user"] == user);
+    let chosen = names(call, |row| row.user == user)?;
     close(call, &chosen, reason)?;
     Ok(CommandOutput::Nothing)
 }
