@@ -152,8 +152,8 @@ def test_a_half_read_message_waits_for_the_end_of_an_alarm(own, queue):
 
 
 def test_a_client_that_falls_silent_within_a_message_is_closed_when_another_needs_its_memory(own, queue):
-    # Large messages may reserve a quarter of the watermark, which has room for 19 of these. The oldest needs none.
-    ctl(own.node, "set_vm_memory_high_watermark", "absolute", "300MiB")
+    # Large messages may reserve an eighth of the watermark, which has room for 19 of these. The oldest needs none.
+    ctl(own.node, "set_vm_memory_high_watermark", "absolute", "600MiB")
     silent = {client.stream.socket: client for client, _ in (begin_message(own, queue, 4_000_000, 3_990_000) for _ in range(20))}
     sender, rest = begin_message(own, queue, 4_000_000, 1000)
     sender.stream.write(rest)

@@ -16,6 +16,8 @@ use tokio::time::Instant;
 pub const UNRESERVED_BYTES: usize = 64 * 1024;
 /// Reservations of this size leave a quarter of the allowance to smaller ones. One read returns less.
 const LARGE_BYTES: usize = 1024 * 1024;
+/// Buffers that grow with a message take up to this many times its size.
+const BUFFER_FACTOR: u64 = 2;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A message keeps the room that it would fill in this many checks, and has stalled if that is less than [`PROGRESS_BYTES`]. A pause of
 /// the node counts as one check.
@@ -74,9 +76,14 @@ impl HalfReadAllowance {
     /// Sizes the allowance for this limit of the memory alarm. Returns the bytes that the alarm must not count.
     pub fn follow_limit(&self, alarm_bytes: u64) -> u64 {
         let mut all = self.0.lock();
-        all.limit = usize::try_from(alarm_bytes / 3).ok();
+        all.limit = usize::try_from(alarm_bytes / 3 / BUFFER_FACTOR).ok();
         all.grant();
-        all.by_age.values().map(|one| one.exempt as u64).sum()
+        BUFFER_FACTOR
+            * all
+                .by_age
+                .values()
+                .map(|one| one.exempt as u64)
+                .sum::<u64>()
     }
 
     /// Adds a connection behind all others.
@@ -103,7 +110,7 @@ pub(crate) struct HalfReadTicket {
     allowance: Arc<HalfReadAllowance>,
     number: u64,
     received: usize,
-    /// Whether it holds more than one message and half of the allowance, which only interleaved messages can.
+    /// Whether it holds more than one message and the allowance, which only interleaved messages can.
     is_oversized: bool,
     /// The time for the next [`Self::check`].
     pub check_at: Instant,
@@ -122,9 +129,7 @@ impl HalfReadTicket {
     pub fn reserve(&mut self, now: HalfRead, message_bytes_max: usize, waker: &Waker) -> bool {
         let mut all = self.allowance.0.lock();
         let beyond_one_message = now.received.saturating_sub(message_bytes_max + LARGE_BYTES);
-        self.is_oversized = all
-            .limit
-            .is_some_and(|limit| beyond_one_message > limit / 2);
+        self.is_oversized = all.limit.is_some_and(|limit| beyond_one_message > limit);
         self.received = now.received;
         let own = all.by_age.entry(self.number).or_default();
         own.exempt = if self.is_oversized { 0 } else { now.received };
@@ -178,7 +183,7 @@ mod test {
     use super::*;
 
     const MIB: usize = 1024 * 1024;
-    const WATERMARK: u64 = 120 << 20;
+    const WATERMARK: u64 = 240 << 20;
 
     /// Returns an allowance of 40 MiB, and its tickets from the oldest on.
     fn tickets<const N: usize>() -> (Arc<HalfReadAllowance>, [HalfReadTicket; N]) {
@@ -202,7 +207,7 @@ mod test {
         let large = all[..5].iter_mut().map(|one| reads(one, MIB, 15 * MIB));
         assert!(large.eq([true, true, true, false, false]));
         assert!(reads(&mut all[5], MIB / 4, MIB / 2));
-        assert_eq!(allowance.follow_limit(WATERMARK), (21 * MIB / 4) as u64);
+        assert_eq!(allowance.follow_limit(WATERMARK), (21 * MIB / 2) as u64);
         let [_first, second, _third, mut fourth, mut fifth, small] = all;
         drop((second, small));
         assert!(reads(&mut fourth, MIB, 15 * MIB) && !reads(&mut fifth, MIB, 15 * MIB));
@@ -254,9 +259,9 @@ mod test {
     #[test]
     fn interleaved_messages_beyond_the_allowance_count_for_the_alarm_which_closes_them() {
         let (allowance, [mut ticket]) = tickets();
-        assert!(reads(&mut ticket, 37 * MIB, 200 * MIB));
+        assert!(reads(&mut ticket, 57 * MIB, 200 * MIB));
         assert_eq!(first_closing_check(&mut ticket, true), None);
-        assert!(reads(&mut ticket, 38 * MIB, 200 * MIB));
+        assert!(reads(&mut ticket, 58 * MIB, 200 * MIB));
         assert_eq!(allowance.follow_limit(WATERMARK), 0);
         assert_eq!(first_closing_check(&mut ticket, false), None);
         assert_eq!(first_closing_check(&mut ticket, true), Some(1));
