@@ -320,12 +320,16 @@ impl<F: Frontend + 'static> ClientHandle<F> {
         self.core().is_backpressured()
     }
 
-    /// Reports the incomplete messages of a front end that needs more input. Returns whether the node has memory for the rest. If not,
-    /// [`Self::ready`] completes when it has.
+    /// Reports the incomplete messages of a front end that needs more input, or `None` if it needs none. Returns whether the node has
+    /// memory for the rest. If not, [`Self::ready`] completes when it has.
     #[inline]
-    pub fn reserve_input(&mut self, input: HalfRead) -> bool {
-        (input.received < UNRESERVED_BYTES && self.connection.half_read.is_none())
-            || self.core().reserve_input(input)
+    pub fn reserve_input(&mut self, input: Option<HalfRead>) -> bool {
+        let ticket = &mut self.connection.half_read;
+        if let Some(ticket) = ticket {
+            ticket.is_unwanted = input.is_none();
+        }
+        let large = input.filter(|input| input.received >= UNRESERVED_BYTES || ticket.is_some());
+        large.is_none_or(|input| self.core().reserve_input(input))
     }
 
     /// Returns whether the front end may publish: there is no back-pressure, and no alarm or operator blocks it.

@@ -366,8 +366,9 @@ impl Connection {
         let enter = || Box::new(node.alarms.half_read.enter(Instant::now()));
         let bytes_max = node.access.load().max_message_size as usize;
         let ticket = self.half_read.get_or_insert_with(enter);
-        // A block stops the publishes by itself, and AMQP 1.0 must go on reading settlements.
-        ticket.reserve(input, bytes_max, waker) || self.gate.is_blocked()
+        // AMQP 1.0 reads settlements during a block. Only the transfers that are already on their way arrive with them.
+        ticket.reserve(input, bytes_max, waker)
+            || (self.gate.is_blocked() && !self.receivers.consumers.is_empty())
     }
 
     fn details(&self) -> ConnectionDetails {

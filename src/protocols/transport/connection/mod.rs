@@ -241,11 +241,8 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
             self.session().is_blocked(),
         );
         let abandonable_at = self.client.abandonable_at(is_waiting);
-        // A complete message that waits in the session keeps its room.
-        let lacks_memory = !is_waiting && {
-            let half_read = self.client.frontend().half_read(&self.input);
-            !self.client.reserve_input(half_read)
-        };
+        let half_read = (!is_waiting).then(|| self.client.frontend().half_read(&self.input));
+        let lacks_memory = !self.client.reserve_input(half_read);
         let io = self.client.frontend().io();
         let has_output =
             !self.is_unwritable && (io.output.unsent_bytes() > 0 || wire.has_pending_output());

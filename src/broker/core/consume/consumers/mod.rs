@@ -63,6 +63,10 @@ pub(crate) struct Consumers {
 }
 
 impl Consumers {
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
     pub(super) fn new(parts_version: u64) -> Self {
         Self {
             parts_version,

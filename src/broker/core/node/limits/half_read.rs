@@ -96,6 +96,7 @@ impl HalfReadAllowance {
             number,
             received: 0,
             is_oversized: false,
+            is_unwanted: false,
             check_at: now + CHECK_INTERVAL,
             received_at_check: 0,
             received_at_progress: 0,
@@ -112,6 +113,8 @@ pub(crate) struct HalfReadTicket {
     received: usize,
     /// Whether it holds more than one message and the allowance, which only interleaved messages can.
     is_oversized: bool,
+    /// Whether the front end wants no input now. A complete message that waits in it keeps its room.
+    pub is_unwanted: bool,
     /// The time for the next [`Self::check`].
     pub check_at: Instant,
     received_at_check: usize,
@@ -154,7 +157,7 @@ impl HalfReadTicket {
         let needed = self.received + STALLED_CHECKS as usize * self.received.abs_diff(before);
         (self.check_at, self.idle_checks) = (now + CHECK_INTERVAL, self.idle_checks + 1);
         let has_progress = self.received.abs_diff(self.received_at_progress) >= PROGRESS_BYTES;
-        if has_progress || is_held || own.wanted.is_some() {
+        if has_progress || is_held || self.is_unwanted || own.wanted.is_some() {
             (self.received_at_progress, self.idle_checks) = (self.received, 0);
         }
         if needed < own.granted {
@@ -251,6 +254,9 @@ mod test {
         assert!(!reads(&mut waiting, MIB, 35 * MIB));
         assert_eq!(first_closing_check(&mut waiting, false), None);
         assert_eq!(first_closing_check(&mut stalled, true), None);
+        stalled.is_unwanted = true;
+        assert_eq!(first_closing_check(&mut stalled, false), None);
+        stalled.is_unwanted = false;
         assert_eq!(first_closing_check(&mut stalled, false), Some(10));
         assert!(reads(&mut stalled, MIB + PROGRESS_BYTES, 15 * MIB));
         assert_eq!(first_closing_check(&mut stalled, false), Some(11));
