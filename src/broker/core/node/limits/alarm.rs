@@ -311,8 +311,17 @@ pub async fn watch(limits: AlarmLimits, alarms: Arc<Alarms>, supervisor: Supervi
         tokio::select! {
             () = tokio::time::sleep(MEASURE_INTERVAL) => {}
             () = disk_runs_low(&limits), if !alarms.own().disk => {}
+            () = memory_runs_low(&limits, &alarms), if !alarms.own().memory => {}
             () = supervisor.stopping() => return,
         }
+    }
+}
+
+/// Completes when the memory alarm is due after a large message. A burst of them would fill a small node between two measurements.
+async fn memory_runs_low(limits: &AlarmLimits, alarms: &Alarms) {
+    alarms.half_read.ended.notified().await;
+    while alarms.counted_usage(limits).memory_bytes <= limits.memory_bytes() {
+        alarms.half_read.ended.notified().await;
     }
 }
 
@@ -404,6 +413,26 @@ mod test {
         limits.set_memory_bytes(u64::MAX);
         alarms.measure(&limits);
         assert_eq!(reason(), None);
+    }
+
+    #[tokio::test]
+    async fn memory_is_measured_after_each_large_message() {
+        use futures_util::FutureExt;
+        let (alarms, limits) = (
+            Alarms::default(),
+            AlarmLimits::new(1, 0, PathBuf::from(".")),
+        );
+        let is_due_after = |received| {
+            let input = crate::HalfRead {
+                received,
+                expected: 0,
+            };
+            let mut ticket = alarms.half_read.enter(tokio::time::Instant::now());
+            assert!(ticket.reserve(input, 1 << 24, std::task::Waker::noop()));
+            drop(ticket);
+            memory_runs_low(&limits, &alarms).now_or_never().is_some()
+        };
+        assert_eq!([100_000, 2_000_000].map(is_due_after), [false, true]);
     }
 
     #[test]

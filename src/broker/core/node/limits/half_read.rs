@@ -10,6 +10,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// A connection may hold this much input without room for it.
@@ -35,7 +36,11 @@ pub struct HalfRead {
 
 /// The node's allowance for half-read messages.
 #[derive(Debug, Default)]
-pub(crate) struct HalfReadAllowance(Mutex<Reservations>);
+pub(crate) struct HalfReadAllowance {
+    all: Mutex<Reservations>,
+    /// Signals that a large message has left the allowance.
+    pub ended: Notify,
+}
 
 #[derive(Debug, Default)]
 struct Reservations {
@@ -75,7 +80,7 @@ impl Reservations {
 impl HalfReadAllowance {
     /// Sizes the allowance for this limit of the memory alarm. Returns the bytes that the alarm must not count.
     pub fn follow_limit(&self, alarm_bytes: u64) -> u64 {
-        let mut all = self.0.lock();
+        let mut all = self.all.lock();
         all.limit = usize::try_from(alarm_bytes / 3 / BUFFER_FACTOR).ok();
         all.grant();
         BUFFER_FACTOR
@@ -88,7 +93,7 @@ impl HalfReadAllowance {
 
     /// Adds a connection behind all others.
     pub fn enter(self: &Arc<Self>, now: Instant) -> HalfReadTicket {
-        let by_age = &mut self.0.lock().by_age;
+        let by_age = &mut self.all.lock().by_age;
         let number = by_age.last_key_value().map_or(0, |(last, _)| last + 1);
         by_age.insert(number, Reservation::default());
         HalfReadTicket {
@@ -130,7 +135,7 @@ impl HalfReadTicket {
 
     /// Returns whether the connection may go on reading. If not, `waker` is called when it may.
     pub fn reserve(&mut self, now: HalfRead, message_bytes_max: usize, waker: &Waker) -> bool {
-        let mut all = self.allowance.0.lock();
+        let mut all = self.allowance.all.lock();
         let beyond_one_message = now.received.saturating_sub(message_bytes_max + LARGE_BYTES);
         self.is_oversized = all.limit.is_some_and(|limit| beyond_one_message > limit);
         self.received = now.received;
@@ -151,7 +156,7 @@ impl HalfReadTicket {
 
     /// Returns the reason to close the connection, if it has one. `is_held` says whether the node has stopped reading it for another cause.
     pub fn check(&mut self, is_held: bool, has_alarm: bool, now: Instant) -> Option<&'static str> {
-        let mut all = self.allowance.0.lock();
+        let mut all = self.allowance.all.lock();
         let own = all.by_age.entry(self.number).or_default();
         let before = std::mem::replace(&mut self.received_at_check, self.received);
         let needed = self.received + STALLED_CHECKS as usize * self.received.abs_diff(before);
@@ -175,9 +180,12 @@ impl HalfReadTicket {
 
 impl Drop for HalfReadTicket {
     fn drop(&mut self) {
-        let mut all = self.allowance.0.lock();
+        let mut all = self.allowance.all.lock();
         all.by_age.remove(&self.number);
         all.grant();
+        if self.received >= LARGE_BYTES {
+            self.allowance.ended.notify_one();
+        }
     }
 }
 
