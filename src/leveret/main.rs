@@ -219,11 +219,10 @@ fn start(options: &Options, loaded: Loaded) -> ExitCode {
     if let Err(error) = telemetry::start(&loaded.config, Arc::clone(&tail)) {
         return fail(&error);
     }
-    let runtime = leveret_allocator::return_freed_memory().and_then(|()| {
-        tokio::runtime::Builder::new_multi_thread()
-            .enable_all()
-            .build()
-    });
+    leveret_allocator::return_freed_memory();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build();
     match runtime {
         Ok(runtime) => {
             let code = runtime.block_on(process::serve(options, loaded, tail));
