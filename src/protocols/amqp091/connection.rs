@@ -90,6 +90,8 @@ pub struct Session {
     pub(super) blocked: bool,
     /// Whether a channel may have a part of a body. This saves a search of all channels for each read.
     may_have_partial_bodies: bool,
+    /// The channel of the last frame, if its message is incomplete. No other channel has a part of a body in the input's buffers.
+    assembling: Option<ChannelId>,
 }
 
 impl Session {
@@ -113,6 +115,7 @@ impl Session {
             alarm: None,
             blocked: false,
             may_have_partial_bodies: false,
+            assembling: None,
         }
     }
 
@@ -160,7 +163,8 @@ impl Session {
     /// Fast path: consumes all three frames of a publish, and any matching publishes after it, if they are complete and their channel is
     /// idle. Returns whether it did. The result is the same as decoding frame by frame.
     fn try_fast_publish(&mut self, input: &mut BytesMut) -> Result<bool, Failure> {
-        if !matches!(self.state, SessionState::Running) || self.alarm.is_some() {
+        let is_running = matches!(self.state, SessionState::Running);
+        if !is_running || self.alarm.is_some() || self.assembling.is_some() {
             return Ok(false);
         }
         let Some(complete) = self.decoder.peek_publish(input) else {
@@ -264,8 +268,14 @@ impl Session {
         self.core.poll()
     }
 
-    fn handle_frame(&mut self, handle_frame: Frame, bytes: usize) -> Result<(), Failure> {
-        let (channel, part) = match handle_frame {
+    fn handle_frame(&mut self, frame: Frame, bytes: usize) -> Result<(), Failure> {
+        if let Some(id) = self.assembling.take()
+            && !matches!(frame, Frame::Body { channel, .. } if channel == id)
+            && let Some(interrupted) = self.channels.get(id)
+        {
+            interrupted.content.release_input();
+        }
+        let (channel, part) = match frame {
             Frame::Heartbeat { channel: ZERO } => return Ok(()),
             Frame::Heartbeat { channel } => {
                 let text = format!("type 8, heartbeat frame on channel {channel}");
@@ -350,11 +360,10 @@ impl Session {
             Content::Method => (0, 0),
             Content::Header(_) | Content::Body(_) => (60, 40),
         };
-        let is_body = matches!(part, ChannelFrame::Body(_));
         match channel.content.take(part, keep_max) {
             Ok(Some(command)) => self.handle_command(id, command, bytes),
             Ok(None) => {
-                self.may_have_partial_bodies |= is_body;
+                (self.may_have_partial_bodies, self.assembling) = (true, Some(id));
                 Ok(())
             }
             Err(error) => Err((error, ids)),
@@ -365,22 +374,22 @@ impl Session {
     pub(super) fn handle_command(
         &mut self,
         id: ChannelId,
-        handle_command: AssembledCommand,
+        command: AssembledCommand,
         bytes: usize,
     ) -> Result<(), Failure> {
         let Some(channel) = self.channels.get(id) else {
-            return match handle_command {
+            return match command {
                 AssembledCommand::Method(method) => self.handle_unopened_channel(id, &method),
                 AssembledCommand::Publish(_) => Err((expected_open(), (60, 40))),
             };
         };
         if channel.phase != ChannelPhase::Open {
-            if channel.discard(&mut self.core, &handle_command) {
+            if channel.discard(&mut self.core, &command) {
                 self.channels.close_acknowledged(id, self.core.now());
             }
             return Ok(());
         }
-        let done = channel.accept(&mut self.core, handle_command, bytes);
+        let done = channel.accept(&mut self.core, command, bytes);
         self.handle_channel_error(id, done)
     }
 

@@ -1,8 +1,7 @@
 //! Assembles a channel's frames into commands: a method, or basic.publish with its header and body.
 //!
 //! Framing errors are detected as each frame arrives, even if the channel is busy. A body that will be refused or discarded is counted but
-//! not stored. Small body frames are copied into one buffer, so a body sent one byte at a time uses no more memory than one sent in a
-//! single frame.
+//! not stored. A slice keeps its whole read buffer alive, so only a run of large body frames stays in the input. All else is copied.
 
 use bytes::{Bytes, BytesMut};
 
@@ -11,7 +10,7 @@ use leveret_amqp::{ContentHeader, Method, ProtocolError, Publish, RawProperties,
 use leveret_base::limits::BODY_SIZE_CEILING_BYTES;
 use leveret_transport::HalfRead;
 
-/// Body frames smaller than this are copied into one buffer. Larger ones stay slices of the input.
+/// Body frames smaller than this are joined in one buffer, except for the last.
 const SLICE_BYTES_MIN: usize = 1024;
 
 const BASIC: u16 = 60;
@@ -55,6 +54,8 @@ pub(super) struct PartialBody {
     remaining: u64,
     keep: bool,
     small_frames: BytesMut,
+    /// The number of leading parts that are not slices of the input.
+    copied_parts: usize,
 }
 
 fn unexpected(text: impl Into<String>) -> ProtocolError {
@@ -62,18 +63,22 @@ fn unexpected(text: impl Into<String>) -> ProtocolError {
 }
 
 impl Content {
-    /// Returns the sizes of an incomplete body, unless it is being discarded.
+    /// Returns the sizes of an incomplete message with its properties. A body that is being discarded does not count.
     pub fn half_read(&self) -> Option<HalfRead> {
-        match self {
-            Self::Body(PartialBody {
-                incoming,
-                keep: true,
-                ..
-            }) => Some(HalfRead {
-                received: incoming.body.size,
-                expected: incoming.size as usize,
-            }),
-            _ => None,
+        let Self::Body(PartialBody { incoming, keep, .. }) = self else {
+            return None;
+        };
+        let properties = incoming.properties.0.len();
+        Some(HalfRead {
+            received: properties + incoming.body.size,
+            expected: properties + if *keep { incoming.size as usize } else { 0 },
+        })
+    }
+
+    /// Copies an incomplete body out of the input, because other frames follow it there.
+    pub fn release_input(&mut self) {
+        if let Self::Body(partial) = self {
+            partial.release_input();
         }
     }
 
@@ -87,7 +92,9 @@ impl Content {
         keep_max: u64,
     ) -> Result<Option<AssembledCommand>, ProtocolError> {
         match (std::mem::take(self), frame) {
-            (Self::Method, ChannelFrame::Method(Method::Publish(publish))) => {
+            (Self::Method, ChannelFrame::Method(Method::Publish(mut publish))) => {
+                publish.exchange = Bytes::copy_from_slice(&publish.exchange);
+                publish.routing_key = Bytes::copy_from_slice(&publish.routing_key);
                 *self = Self::Header(publish);
                 Ok(None)
             }
@@ -138,7 +145,7 @@ impl Content {
         }
         let incoming = IncomingPublish {
             publish,
-            properties: header.properties,
+            properties: RawProperties(Bytes::copy_from_slice(&header.properties.0)),
             body: Body::default(),
             size,
         };
@@ -150,6 +157,7 @@ impl Content {
             remaining: size,
             keep: size <= keep_max,
             small_frames: BytesMut::new(),
+            copied_parts: 0,
         });
         Ok(None)
     }
@@ -173,22 +181,26 @@ impl Content {
             *self = Self::Body(partial);
             return Ok(None);
         }
-        partial.flush_small_frames();
         Ok(Some(AssembledCommand::Publish(partial.incoming)))
     }
 }
 
 impl PartialBody {
     fn add(&mut self, bytes: Bytes) {
-        let body = &mut self.incoming.body;
-        body.size += bytes.len();
-        if self.remaining == 0 && body.parts.is_empty() && self.small_frames.is_empty() {
-            body.parts.push(bytes);
-        } else if bytes.len() < SLICE_BYTES_MIN {
+        self.incoming.body.size += bytes.len();
+        if bytes.len() < SLICE_BYTES_MIN && self.remaining > 0 {
+            self.release_input();
             self.small_frames.extend_from_slice(&bytes);
         } else {
             self.flush_small_frames();
             self.incoming.body.parts.push(bytes);
+        }
+    }
+
+    fn release_input(&mut self) {
+        for part in &mut self.incoming.body.parts[self.copied_parts..] {
+            *part = Bytes::copy_from_slice(part);
+            self.copied_parts += 1;
         }
     }
 
@@ -250,7 +262,7 @@ mod test {
     }
 
     #[test]
-    fn body_frames_stay_slices_but_small_ones_are_joined() {
+    fn small_body_frames_are_joined() {
         let mut frames = vec![publish(), ChannelFrame::Header(header(6_000))];
         for size in [2000, 500, 400, 0, 100, 3000] {
             frames.push(ChannelFrame::Body(Bytes::from(vec![7; size])));

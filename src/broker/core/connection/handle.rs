@@ -325,10 +325,11 @@ impl<F: Frontend + 'static> ClientHandle<F> {
     #[inline]
     pub fn reserve_input(&mut self, input: Option<HalfRead>) -> bool {
         let ticket = &mut self.connection.half_read;
+        ticket.take_if(|ticket| input.is_some_and(|input| ticket.has_ended(input)));
         if let Some(ticket) = ticket {
             ticket.is_unwanted = input.is_none();
         }
-        let large = input.filter(|input| input.received >= UNRESERVED_BYTES || ticket.is_some());
+        let large = input.filter(|input| input.received >= UNRESERVED_BYTES);
         large.is_none_or(|input| self.core().reserve_input(input))
     }
 

@@ -40,7 +40,7 @@ use crate::consume::Receivers;
 use crate::node::Broker;
 use crate::node::access::clients::{ChannelView, ConnectionCommand, ConnectionDetails, Endpoints};
 use crate::node::caller::Caller;
-use crate::node::limits::half_read::{HalfRead, HalfReadTicket, UNRESERVED_BYTES};
+use crate::node::limits::half_read::{HalfRead, HalfReadTicket};
 use crate::node::lost_queues::EXCLUSIVE_QUEUE_LOST;
 use crate::publish::context::ClientContext;
 use crate::work::{ClientIo, PendingWork, Posted, RequestTasks, Work};
@@ -358,10 +358,6 @@ impl Connection {
 
     /// See [`crate::ClientHandle::reserve_input`].
     fn reserve_input(&mut self, input: HalfRead) -> bool {
-        self.half_read.take_if(|ticket| ticket.has_ended(input));
-        if input.received < UNRESERVED_BYTES {
-            return true;
-        }
         let (node, waker) = (&self.io.node, self.signals.waker());
         let enter = || Box::new(node.alarms.half_read.enter(Instant::now()));
         let bytes_max = node.access.load().max_message_size as usize;

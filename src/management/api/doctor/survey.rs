@@ -13,7 +13,7 @@ use crate::api::node::node_query::{DoctorQuery, NodeQuery, Query};
 use leveret_base::{ClusterLevel, NodeId, SetId};
 use leveret_topology::{Layout, NodeRecord};
 
-/// What a node reports to the node that examines the cluster. Nodes, sets and queues appear as their IDs.
+/// A member's report to the node that examines the cluster. Nodes, sets and queues appear as their IDs.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberReport {

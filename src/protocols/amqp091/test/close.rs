@@ -333,9 +333,34 @@ fn half_read_bodies_of_all_channels_are_reported_until_they_end() {
             raw(3, channel, b"a"),
         ]
     };
-    assert_eq!(sizes_after(&begin(1, 3)), (1, 3));
-    assert_eq!(sizes_after(&begin(2, 50)), (2, 53));
-    assert_eq!(sizes_after(&[raw(3, 1, b"bc")]), (1, 50));
+    assert_eq!(sizes_after(&begin(1, 3)), (3, 5));
+    assert_eq!(sizes_after(&begin(2, 50)), (6, 57));
+    assert_eq!(sizes_after(&[raw(3, 1, b"bc")]), (3, 52));
     peer.session.shutdown("stalled");
     assert_eq!(peer.session.partial_bodies().received, 0);
+}
+
+#[test]
+fn a_half_read_message_keeps_no_read_buffer_that_other_frames_fill() {
+    let (publish, header) = (
+        |channel| publish_frame(channel, "x", "q", false),
+        |channel, size| header_frame(channel, size, &[0, 0]),
+    );
+    let interruptions = [
+        (vec![], true),
+        (raw(3, 1, &[7; 2000]), true),
+        (raw(8, 0, b""), false),
+        (raw(3, 1, b""), false),
+        (publish(2), false),
+        ([publish(2), header(2, 0)].concat(), false),
+    ];
+    for (interruption, is_kept) in interruptions {
+        let mut peer = Peer::with_channel();
+        peer.open_channel(2);
+        let frames = [publish(1), header(1, 9000), raw(3, 1, &[7; 2000])];
+        let mut input = bytes::BytesMut::from(&frames.concat()[..]);
+        peer.session.handle_input(&mut input);
+        peer.bytes(&interruption);
+        assert_eq!(input.try_reclaim(2000), !is_kept, "{interruption:?}");
+    }
 }

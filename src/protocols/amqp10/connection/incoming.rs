@@ -61,7 +61,7 @@ fn identifier(value: &Value) -> Value {
     value
         .binary()
         .filter(|bytes| bytes.len() <= IDENTIFIER_BYTES_MAX)
-        .map_or(Value::Null, |bytes| Value::Binary(bytes.clone()))
+        .map_or(Value::Null, |bytes| Value::Binary(bytes.to_vec().into()))
 }
 
 #[derive(Default)]

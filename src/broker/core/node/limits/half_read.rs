@@ -59,7 +59,7 @@ struct Reservation {
 }
 
 impl Reservations {
-    /// Grants each wish that fits, the oldest first.
+    /// Grants each request that fits, the oldest first.
     fn grant(&mut self) {
         let limit = self.limit.unwrap_or(usize::MAX);
         let mut used: usize = self.by_age.values().skip(1).map(|one| one.granted).sum();
