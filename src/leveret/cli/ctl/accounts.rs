@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::call::{Invocation, api_failure, decode_body, no_user, no_vhost};
 use super::client::api_path;
-use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::output::{CommandFailure, CommandOutput, exit};
 use super::spec::{BOTH, CTL, CommandSpec, spec};
 
 /// Longest password read from standard input, bytes.
@@ -264,7 +264,7 @@ fn list_users(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     for user in &mut users {
         user["user"] = user["name"].clone();
     }
-    Ok(CommandOutput::Rows(Rows::of(&["user", "tags"], &users)))
+    Ok(CommandOutput::rows(&["user", "tags"], users))
 }
 
 /// Fails if the vhost does not exist.
@@ -367,7 +367,7 @@ fn list_of_vhost(
     check_vhost(call, vhost)?;
     let rows = call.list(&api_path(&["vhosts", vhost, kind]))?;
     let columns = ["user", column, "write", "read"];
-    Ok(CommandOutput::Rows(Rows::of(&columns, &rows)))
+    Ok(CommandOutput::rows(&columns, rows))
 }
 
 /// Like [`list_of_vhost`], for a user.
@@ -381,5 +381,5 @@ fn list_of_user(
     check_user(call, name)?;
     let rows = call.list(&api_path(&["users", name, kind]))?;
     let columns = ["vhost", column, "write", "read"];
-    Ok(CommandOutput::Rows(Rows::of(&columns, &rows)))
+    Ok(CommandOutput::rows(&columns, rows))
 }

@@ -4,7 +4,7 @@ use leveret_api_types::rows::FederationLinkRow;
 
 use super::call::Invocation;
 use super::client::api_path;
-use super::output::{CommandFailure, CommandOutput, Rows};
+use super::output::{CommandFailure, CommandOutput};
 use super::spec::{BOTH, CTL, CommandSpec, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
@@ -56,7 +56,7 @@ fn federation_status(call: &Invocation) -> Result<CommandOutput, CommandFailure>
     for row in &mut rows {
         row["last_changed"] = row["timestamp"].clone();
     }
-    Ok(CommandOutput::Rows(Rows::of(&COLUMNS, &rows)))
+    Ok(CommandOutput::rows(&COLUMNS, rows))
 }
 
 fn restart_link(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

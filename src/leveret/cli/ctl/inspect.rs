@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::call::Invocation;
 use super::client::api_path;
 use super::erlang;
-use super::output::{CommandFailure, CommandOutput, Rows};
+use super::output::{CommandFailure, CommandOutput};
 use super::spec::{BOTH, CommandSpec, DIAG, EVERY, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
@@ -403,11 +403,10 @@ fn os_env(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.check_node()?;
     let variables = call.about()?.variables.clone();
     let rows = variables.as_object().cloned().unwrap_or_default();
-    let rows: Vec<Value> = rows
+    let rows = rows
         .into_iter()
-        .map(|(name, value)| json!({"name": name, "value": value}))
-        .collect();
-    Ok(CommandOutput::Rows(Rows::of(&["name", "value"], &rows)))
+        .map(|(name, value)| json!({"name": name, "value": value}));
+    Ok(CommandOutput::rows(&["name", "value"], rows))
 }
 
 fn discover_peers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

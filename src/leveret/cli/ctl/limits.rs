@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::accounts::{check_user, check_vhost};
 use super::call::Invocation;
 use super::client::api_path;
-use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::output::{CommandFailure, CommandOutput, exit};
 use super::spec::{BOTH, CTL, CommandSpec, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
@@ -121,7 +121,7 @@ fn list(
         call.banner(format!("Listing limits for all {kind}s ..."));
         let row = |row: &Value| json!({kind: row[kind], "limits": row["value"].to_string()});
         let rows: Vec<Value> = call.list(&path)?.iter().map(row).collect();
-        return Ok(CommandOutput::Rows(Rows::of(&[kind, "limits"], &rows)));
+        return Ok(CommandOutput::rows(&[kind, "limits"], rows));
     }
     call.banner(format!("Listing limits for {kind} \"{name}\" ..."));
     (owner.check)(call, name)?;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::accounts::check_vhost;
 use super::call::{Invocation, decode_body};
 use super::client::api_path;
-use super::output::{CommandFailure, CommandOutput, Rows};
+use super::output::{CommandFailure, CommandOutput};
 use super::spec::{BOTH, CommandSpec, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
@@ -506,7 +506,7 @@ fn list(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         check_vhost(call, call.vhost())?;
     }
     let rows = (list.rows)(call, &wanted)?;
-    Ok(CommandOutput::Rows(Rows::of(&wanted, &rows)))
+    Ok(CommandOutput::rows(&wanted, rows))
 }
 
 fn list_auth_attempts(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -522,5 +522,5 @@ fn list_auth_attempts(call: &Invocation) -> Result<CommandOutput, CommandFailure
         "auth_attempts_failed",
         "auth_attempts_succeeded",
     ];
-    Ok(CommandOutput::Rows(Rows::of(&columns, &rows)))
+    Ok(CommandOutput::rows(&columns, rows))
 }

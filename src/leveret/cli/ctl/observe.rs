@@ -3,12 +3,12 @@
 use std::io::Write;
 
 use leveret_api_types::control::MessageSizeBucket;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::call::Invocation;
 use super::inspect::format_decimal;
 use super::lifecycle::command_process;
-use super::output::{CommandFailure, CommandOutput, Rows};
+use super::output::{CommandFailure, CommandOutput};
 use super::spec::{CTL, CommandSpec, DIAG, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
@@ -99,23 +99,20 @@ fn message_size_stats(call: &Invocation) -> Result<CommandOutput, CommandFailure
     let classes: Vec<MessageSizeBucket> = call.get_as("/control/message_sizes")?;
     let total = classes.iter().map(|class| class.count).sum::<u64>().max(1);
     let mut lower_bound = "0B".to_owned();
-    let rows: Vec<Value> = classes
-        .iter()
-        .map(|class| {
-            let range = match class.up_to.map(format_size) {
-                Some(bound) => {
-                    let range = format!("{lower_bound} to {bound}");
-                    lower_bound = bound;
-                    range
-                }
-                None => format!("above {lower_bound}"),
-            };
-            let share = format_decimal(100.0 * class.count as f64 / total as f64, 2);
-            json!({"Message Size": range, "Count": class.count, "Percentage": format!("{share}%")})
-        })
-        .collect();
+    let rows = classes.iter().map(|class| {
+        let range = match class.up_to.map(format_size) {
+            Some(bound) => {
+                let range = format!("{lower_bound} to {bound}");
+                lower_bound = bound;
+                range
+            }
+            None => format!("above {lower_bound}"),
+        };
+        let share = format_decimal(100.0 * class.count as f64 / total as f64, 2);
+        json!({"Message Size": range, "Count": class.count, "Percentage": format!("{share}%")})
+    });
     let columns = ["Message Size", "Count", "Percentage"];
-    Ok(CommandOutput::Rows(Rows::of(&columns, &rows)))
+    Ok(CommandOutput::rows(&columns, rows))
 }
 
 /// Formats a bucket bound with decimal units.

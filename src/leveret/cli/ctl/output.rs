@@ -79,21 +79,6 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// Extracts these columns from each object. A missing or null field becomes an empty string.
-    pub fn of(columns: &[&str], objects: &[Value]) -> Self {
-        let row = |object: &Value| {
-            let field = |column: &&str| match object.get(*column) {
-                None | Some(Value::Null) => Value::from(""),
-                Some(value) => value.clone(),
-            };
-            columns.iter().map(field).collect()
-        };
-        Self {
-            columns: columns.iter().map(|name| (*name).to_owned()).collect(),
-            rows: objects.iter().map(row).collect(),
-        }
-    }
-
     /// Returns the fields of each row as text.
     fn texts(&self) -> Vec<Vec<String>> {
         let field = |(column, value): (&String, &Value)| erlang::field(column, value);
@@ -118,6 +103,23 @@ pub enum CommandOutput {
     TextAndJson(String, Value),
     /// A value that is printed as JSON in every format.
     Json(Value),
+}
+
+impl CommandOutput {
+    /// Lists these columns of each object. A missing or null field becomes an empty string.
+    pub fn rows(columns: &[&str], objects: impl IntoIterator<Item = Value>) -> Self {
+        let row = |object: Value| {
+            let field = |column: &&str| match object.get(*column) {
+                None | Some(Value::Null) => Value::from(""),
+                Some(value) => value.clone(),
+            };
+            columns.iter().map(field).collect()
+        };
+        Self::Rows(Rows {
+            columns: columns.iter().map(|name| (*name).to_owned()).collect(),
+            rows: objects.into_iter().map(row).collect(),
+        })
+    }
 }
 
 /// Builds the result of a check that has failed, with exit code 69.

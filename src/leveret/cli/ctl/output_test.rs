@@ -5,13 +5,13 @@ use serde_json::json;
 use super::output::*;
 
 fn rows() -> CommandOutput {
-    CommandOutput::Rows(Rows::of(
+    CommandOutput::rows(
         &["user", "tags"],
-        &[
+        [
             json!({"user": "u1", "tags": ["management", "policymaker"]}),
             json!({"user": "u\"2", "tags": []}),
         ],
-    ))
+    )
 }
 
 fn options(format: &str) -> OutputOptions {
@@ -67,7 +67,7 @@ fn headers_are_omitted_on_request_and_without_rows() {
         render(&rows(), bare),
         "u1\t[management, policymaker]\nu\"2\t[]\n"
     );
-    let none = CommandOutput::Rows(Rows::of(&["name"], &[]));
+    let none = CommandOutput::rows(&["name"], []);
     for (format, want) in [
         ("", ""),
         ("csv", ""),
@@ -80,8 +80,7 @@ fn headers_are_omitted_on_request_and_without_rows() {
 
 #[test]
 fn missing_and_null_fields_are_empty_and_keys_keep_their_order() {
-    let rows = Rows::of(&["z", "a", "n"], &[json!({"a": null, "z": 1})]);
-    let output = CommandOutput::Rows(rows);
+    let output = CommandOutput::rows(&["z", "a", "n"], [json!({"a": null, "z": 1})]);
     assert_eq!(render(&output, options("")), "z\ta\tn\n1\t\t\n");
     assert_eq!(
         render(&output, options("json")),
@@ -91,12 +90,12 @@ fn missing_and_null_fields_are_empty_and_keys_keep_their_order() {
 
 #[test]
 fn empty_arguments_are_an_empty_list_in_json() {
-    let rows = Rows::of(
+    let rows = CommandOutput::rows(
         &["arguments"],
-        &[json!({"arguments": {}}), json!({"arguments": {"x": 1}})],
+        [json!({"arguments": {}}), json!({"arguments": {"x": 1}})],
     );
     let want = "[\n{\"arguments\":[]}\n,{\"arguments\":{\"x\":1}}\n]\n";
-    assert_eq!(render(&CommandOutput::Rows(rows), options("json")), want);
+    assert_eq!(render(&rows, options("json")), want);
 }
 
 #[test]

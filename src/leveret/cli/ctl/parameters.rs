@@ -8,7 +8,7 @@ use super::accounts::check_vhost;
 use super::call::{Invocation, decode_body};
 use super::client::api_path;
 use super::listing::columns;
-use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::output::{CommandFailure, CommandOutput, exit};
 use super::spec::{BOTH, CTL, CommandSpec, spec};
 
 const POLICY: &str = "name pattern definition";
@@ -219,7 +219,7 @@ fn list(call: &Invocation, kind: &PolicyKind) -> Result<CommandOutput, CommandFa
     ));
     check_vhost(call, vhost)?;
     let rows = as_text(call.list(&api_path(&[kind.path, vhost]))?, "definition");
-    Ok(CommandOutput::Rows(Rows::of(&POLICY_COLUMNS, &rows)))
+    Ok(CommandOutput::rows(&POLICY_COLUMNS, rows))
 }
 
 fn list_policies_that_match(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -242,7 +242,7 @@ fn list_policies_that_match(call: &Invocation) -> Result<CommandOutput, CommandF
     let mut rows: Vec<PolicyRow> = call.get_as(&api_path(&["policies", vhost]))?;
     rows.retain(|policy| applied.as_ref() == Some(&policy.name));
     let matching = as_text(rows.iter().map(|row| json!(row)).collect(), "definition");
-    Ok(CommandOutput::Rows(Rows::of(&POLICY_COLUMNS, &matching)))
+    Ok(CommandOutput::rows(&POLICY_COLUMNS, matching))
 }
 
 fn set_parameter(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -274,10 +274,7 @@ fn list_parameters(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     check_vhost(call, vhost)?;
     let mut rows = as_text(call.list("/api/parameters")?, "value");
     rows.retain(|row| row["vhost"] == vhost);
-    Ok(CommandOutput::Rows(Rows::of(
-        &["component", "name", "value"],
-        &rows,
-    )))
+    Ok(CommandOutput::rows(&["component", "name", "value"], rows))
 }
 
 fn set_global_parameter(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -299,7 +296,7 @@ fn clear_global_parameter(call: &Invocation) -> Result<CommandOutput, CommandFai
 fn list_global_parameters(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Listing global runtime parameters ...");
     let rows = as_text(call.list("/api/global-parameters")?, "value");
-    Ok(CommandOutput::Rows(Rows::of(&["name", "value"], &rows)))
+    Ok(CommandOutput::rows(&["name", "value"], rows))
 }
 
 fn set_cluster_name(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -323,8 +320,8 @@ fn list_feature_flags(call: &Invocation) -> Result<CommandOutput, CommandFailure
     call.banner("Listing feature flags ...");
     let mut flags: Vec<FeatureFlag> = call.get_as("/api/feature-flags")?;
     flags.sort_by(|one, other| one.name.cmp(&other.name));
-    let rows: Vec<_> = flags.iter().map(|flag| json!(flag)).collect();
-    Ok(CommandOutput::Rows(Rows::of(&wanted, &rows)))
+    let rows = flags.iter().map(|flag| json!(flag));
+    Ok(CommandOutput::rows(&wanted, rows))
 }
 
 fn enable_feature_flag(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -366,5 +363,5 @@ fn list_deprecated_features(call: &Invocation) -> Result<CommandOutput, CommandF
         true => "/api/deprecated-features/used",
         false => "/api/deprecated-features",
     };
-    Ok(CommandOutput::Rows(Rows::of(&wanted, &call.list(path)?)))
+    Ok(CommandOutput::rows(&wanted, call.list(path)?))
 }

@@ -2,13 +2,13 @@
 
 use leveret_api_types::messages::MessagePage;
 use leveret_api_types::rows::{ConnectionRow, QueueRow};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::accounts::check_vhost;
 use super::call::{Invocation, api_failure, decode_body, no_vhost};
 use super::client::api_path;
 use super::listing::{self, running_nodes};
-use super::output::{CommandFailure, CommandOutput, Rows, check_failed, check_passed, exit};
+use super::output::{CommandFailure, CommandOutput, check_failed, check_passed, exit};
 use super::spec::{CTL, CommandSpec, DIAG, QUEUES, STREAMS, spec};
 use crate::cli::message::no_queue;
 
@@ -278,10 +278,7 @@ fn quorum_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         })
     });
     let columns = ["Node Name", "Raft State", "Membership"];
-    Ok(CommandOutput::Rows(Rows::of(
-        &columns,
-        &rows.collect::<Vec<_>>(),
-    )))
+    Ok(CommandOutput::rows(&columns, rows))
 }
 
 fn check_leaders(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -331,9 +328,8 @@ fn rebalance(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     }
     call.banner(format!("Re-balancing leaders of {kind} queues..."));
     call.send("POST", "/api/rebalance/queues", Some(&json!({})))?;
-    let rows: [Value; 0] = [];
     let columns = ["Node name", "Number of quorum queue leaders"];
-    Ok(CommandOutput::Rows(Rows::of(&columns, &rows)))
+    Ok(CommandOutput::rows(&columns, []))
 }
 
 /// Builds the row of a command that would place the replicas of one queue.

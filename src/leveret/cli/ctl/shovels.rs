@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::call::Invocation;
 use super::client::api_path;
-use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::output::{CommandFailure, CommandOutput, exit};
 use super::spec::{BOTH, CTL, CommandSpec, spec};
 
 pub static COMMANDS: &[CommandSpec] = &[
@@ -47,16 +47,11 @@ const COLUMNS: [(&str, &str); 20] = [
 fn shovel_status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner(format!("Shovel status on node {}", call.node()));
     let rows = call.list("/api/shovels")?;
-    let renamed: Vec<Value> = rows
+    let renamed = rows
         .iter()
-        .map(|row| {
-            let fields = COLUMNS.iter();
-            let fields = fields.map(|(column, field)| ((*column).to_owned(), row[field].clone()));
-            Value::Object(fields.collect())
-        })
-        .collect();
+        .map(|row| Value::from_iter(COLUMNS.map(|(column, field)| (column, row[field].clone()))));
     let columns = COLUMNS.map(|(column, _)| column);
-    Ok(CommandOutput::Rows(Rows::of(&columns, &renamed)))
+    Ok(CommandOutput::rows(&columns, renamed))
 }
 
 /// Sends a `DELETE` request for a shovel, and fails if the shovel does not exist.

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use super::call::{Invocation, decode_body};
 use super::client::api_path;
 use super::listing::{CONNECTION_COLUMNS, columns, derive_columns, pid};
-use super::output::{CommandFailure, CommandOutput, Rows, exit};
+use super::output::{CommandFailure, CommandOutput, exit};
 use super::spec::{BOTH, CTL, CommandSpec, STREAMS, spec};
 
 const LISTING: u8 = BOTH | STREAMS;
@@ -198,11 +198,11 @@ fn table(
     call: &Invocation,
     title: &str,
     known: &[&'static str],
-    rows: &[Value],
+    rows: Vec<Value>,
 ) -> Result<CommandOutput, CommandFailure> {
     let wanted = columns(call, known, known)?;
     call.banner(format!("Listing {title} ..."));
-    Ok(CommandOutput::Rows(Rows::of(&wanted, rows)))
+    Ok(CommandOutput::rows(&wanted, rows))
 }
 
 fn list_connections(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -216,7 +216,7 @@ fn list_connections(call: &Invocation) -> Result<CommandOutput, CommandFailure> 
     let known = [CONNECTION_COLUMNS, own.as_slice()].concat();
     let wanted = columns(call, &known, &["conn_name"])?;
     call.banner("Listing stream connections ...");
-    Ok(CommandOutput::Rows(Rows::of(&wanted, &rows)))
+    Ok(CommandOutput::rows(&wanted, rows))
 }
 
 /// Returns the `publishers` or the `consumers` of the vhost, with the names that the command line uses.
@@ -235,12 +235,12 @@ fn members(call: &Invocation, kind: &str) -> Result<Vec<Value>, CommandFailure> 
 
 fn list_publishers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let rows = members(call, "publishers")?;
-    table(call, "stream publishers", &PUBLISHER_COLUMNS, &rows)
+    table(call, "stream publishers", &PUBLISHER_COLUMNS, rows)
 }
 
 fn list_consumers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let rows = members(call, "consumers")?;
-    table(call, "stream consumers", &CONSUMER_COLUMNS, &rows)
+    table(call, "stream consumers", &CONSUMER_COLUMNS, rows)
 }
 
 /// Returns the consumers of each group, by stream and name.
@@ -270,7 +270,7 @@ fn list_groups(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
             .unwrap_or(-1);
         rows.push(json!({"stream": stream, "reference": reference, "partition_index": index, "consumers": consumers.len()}));
     }
-    table(call, "stream consumer groups", &COLUMNS, &rows)
+    table(call, "stream consumer groups", &COLUMNS, rows)
 }
 
 fn list_group_consumers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -282,7 +282,7 @@ fn list_group_consumers(call: &Invocation) -> Result<CommandOutput, CommandFailu
     let rows = groups(call)?
         .remove(&key)
         .ok_or_else(|| CommandFailure::error(exit::SOFTWARE, "The group does not exist"))?;
-    table(call, "group consumers", &COLUMNS, &rows)
+    table(call, "group consumers", &COLUMNS, rows)
 }
 
 fn list_tracking(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -301,7 +301,7 @@ fn list_tracking(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         }
     }
     let columns = ["type", "name", "tracking_value"];
-    Ok(CommandOutput::Rows(Rows::of(&columns, &rows)))
+    Ok(CommandOutput::rows(&columns, rows))
 }
 
 fn reset_offset(call: &Invocation) -> Result<CommandOutput, CommandFailure> {

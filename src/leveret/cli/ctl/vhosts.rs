@@ -6,7 +6,7 @@ use super::accounts::check_vhost;
 use super::call::{Invocation, no_vhost};
 use super::client::api_path;
 use super::listing::columns;
-use super::output::{CommandFailure, CommandOutput, Rows};
+use super::output::{CommandFailure, CommandOutput};
 use super::spec::{BOTH, CTL, CommandSpec, spec};
 
 const OPTIONS: &str = "description= tags= default-queue-type= protected-from-deletion=";
@@ -186,5 +186,5 @@ fn list_vhosts(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let wanted = columns(call, &COLUMNS, &["name"])?;
     call.banner("Listing vhosts ...");
     let rows = call.list("/api/vhosts?disable_stats=true")?;
-    Ok(CommandOutput::Rows(Rows::of(&wanted, &rows)))
+    Ok(CommandOutput::rows(&wanted, rows))
 }
