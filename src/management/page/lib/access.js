@@ -7,7 +7,7 @@ import { pattern } from './pattern.js';
 /**
  * Null where the broker does not report them.
  * @param {import('./api.js').Api} api @param {import('./page.js').User} user @param {boolean} leveret
- * @returns {Promise<any[] | null>}
+ * @returns {Promise<PermissionRow[] | null>}
  */
 export async function ownPermissions(api, user, leveret) {
   // The permissions of other backends are not in the broker's list.
@@ -18,7 +18,7 @@ export async function ownPermissions(api, user, leveret) {
 
 /**
  * Whether the permissions allow an action. Unknown permissions, and patterns that the browser cannot evaluate, count as allowed.
- * @param {any[] | null} permissions @param {Permission} permission @param {string} vhost
+ * @param {PermissionRow[] | null} permissions @param {Permission} permission @param {string} vhost
  * @param {string} [name] a queue or exchange; without it, whether any name is allowed
  */
 export function allows(permissions, permission, vhost, name) {

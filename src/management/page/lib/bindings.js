@@ -35,7 +35,7 @@ export function bindings(page, { vhost, name, kind, end }) {
   const list = table(page, {
     id: `bindings-${end}`,
     label: 'bindings',
-    key: (row) => JSON.stringify([row.source, row.destination_type, row.destination, row.properties_key]),
+    key: (/** @type {BindingRow} */ row) => JSON.stringify([row.source, row.destination_type, row.destination, row.properties_key]),
     columns: [
       { id: incoming ? 'source' : 'destination', label: incoming ? 'From' : 'To', show: otherEnd },
       ...(incoming ? [] : [{ id: 'destination_type', label: 'Type' }]),

@@ -2,11 +2,11 @@
 import { open } from './dialog.js';
 import { h } from './dom.js';
 
-/** @typedef {import('./table.js').Column} Column */
+/** @import { Column } from './table.js' */
 
-/** Groups adjacent columns that have the same `group`. @param {Column[]} columns @returns {[string, Column[]][]} */
+/** Groups adjacent columns that have the same `group`. @template Row @param {Column<Row>[]} columns @returns {[string, Column<Row>[]][]} */
 export function groups(columns) {
-  /** @type {[string, Column[]][]} */
+  /** @type {[string, Column<Row>[]][]} */
   const found = [];
   for (const column of columns) {
     const group = column.group ?? '';
@@ -17,9 +17,9 @@ export function groups(columns) {
 }
 
 /**
- * @param {Column[]} columns
- * @param {(column: Column) => boolean} isShown
- * @param {(column: Column) => (event: Event) => void} toggle returns the handler of a column's checkbox
+ * @template Row @param {Column<Row>[]} columns
+ * @param {(column: Column<Row>) => boolean} isShown
+ * @param {(column: Column<Row>) => (event: Event) => void} toggle returns the handler of a column's checkbox
  */
 export function openColumnChooser(columns, isShown, toggle) {
   open('Columns', (close) => [

@@ -2,7 +2,7 @@
 import { to } from './components.js';
 import { age, number, rate } from './format.js';
 
-/** Returns the route of a consumer's channel. An MQTT consumer has no channel, so it leads to its connection. @param {any} details */
+/** The route of a consumer's channel, or of its connection for MQTT, which has no channels. @param {ConsumerChannel} details */
 export const channelRoute = (details) => (details.number === 0 ? to.connection(details.connection_name) : to.channel(details.name));
 
 /** @param {import('./page.js').Page} page @returns {import('./table.js').Column[]} */

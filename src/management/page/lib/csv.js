@@ -2,7 +2,7 @@
 import { date, text } from './format.js';
 import { download } from './components.js';
 
-/** @typedef {import('./table.js').Column} Column */
+/** @import { Column } from './table.js' */
 
 /** Without a byte order mark, Excel does not read the file as UTF-8. */
 const BOM = '\uFEFF';
@@ -13,13 +13,16 @@ const quoted = (value) => {
   return /[",\r\n]/.test(safe) ? `"${safe.replaceAll('"', '""')}"` : safe;
 };
 
-/** @param {Column} column @param {any} value */
+/** @param {Column<never>} column @param {unknown} value */
 function cell(column, value) {
-  const moment = (column.time || column.format === date) && value ? new Date(value) : null;
+  const moment = (column.time || column.format === date) && value ? new Date(/** @type {string | number} */ (value)) : null;
   return moment && !Number.isNaN(moment.getTime()) ? moment.toISOString() : text(value);
 }
 
-/** @param {string} name @param {Column[]} columns @param {any[]} rows @param {(column: Column, row: any) => unknown} valueOf */
+/**
+ * @template Row @param {string} name @param {Column<Row>[]} columns @param {Row[]} rows
+ * @param {(column: Column<Row>, row: Row) => unknown} valueOf
+ */
 export function exportCsv(name, columns, rows, valueOf) {
   // Columns without a label hold buttons.
   const data = columns.filter((column) => column.label);

@@ -24,7 +24,7 @@ class VNode {
 
 /** @typedef {{ node: Node, item: VNode | string | Node }} Rendered */
 
-/** The children that `render` last put into each element. @type {WeakMap<Element, Map<any, Rendered>>} */
+/** The children that `render` last put into each element. @type {WeakMap<Element, Map<unknown, Rendered>>} */
 const renderedChildren = new WeakMap();
 
 /**
@@ -73,12 +73,12 @@ export function render(parent, ...children) {
 /** @param {Element} parent @param {Child[]} children */
 function update(parent, children) {
   const before = renderedChildren.get(parent) ?? new Map();
-  /** @type {Map<any, Rendered>} */
+  /** @type {Map<unknown, Rendered>} */
   const after = new Map();
   /** @type {Map<string, number>} */
   const counts = new Map();
   for (const item of flat(children)) {
-    /** @type {any} */
+    /** @type {unknown} */
     let key = identity(item, counts);
     if (after.has(key)) key = Symbol('twice');
     const old = before.get(key);
@@ -103,7 +103,7 @@ function update(parent, children) {
 
 /** @param {Child[]} children @returns {(VNode | string | Node)[]} */
 function flat(children) {
-  return /** @type {any[]} */ (children)
+  return /** @type {unknown[]} */ (children)
     .flat(Infinity)
     .filter((item) => item !== null && item !== undefined && typeof item !== 'boolean' && item !== '')
     .map((item) => (item instanceof Node || item instanceof VNode ? item : String(item)));

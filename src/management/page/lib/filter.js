@@ -4,10 +4,10 @@
 // Leveret evaluates the search on the server (`text`). With other brokers, the UI loads all rows and evaluates it itself (`matches`).
 import { argument, pick } from './format.js';
 
+/** @typedef {Record<string, string>} Fields maps each field name to the path of its value in a row */
 /**
- * @typedef {Record<string, string>} Fields maps each field name to the path of its value in a row
- * @typedef {{ paths: string[], matches: (row: any) => boolean, text: string }} Filter `text` is the API's parameter `filter`
- * @typedef {{ paths: string[], matches: (row: any, word: string) => boolean }} Words where the broker and the browser look for a word
+ * @template Row
+ * @typedef {{ paths: string[], matches: (row: Row) => boolean, text: string }} Filter `text` is the API's parameter `filter`
  */
 
 const CONDITION = /^([a-z_]+)(!=|>=|<=|!~|[:=<>~])(.*)$/i;
@@ -50,13 +50,12 @@ function predicate(operator, operand) {
 
 /**
  * Parses a search text.
- * @param {string} text
- * @param {Fields} fields
- * @param {Words} words
- * @returns {Filter & { hasConditions: boolean, hasWords: boolean }}
+ * @template Row @param {string} text @param {Fields} fields
+ * @param {{ paths: string[], matches: (row: Row, word: string) => boolean }} words where the broker and the browser look for a word
+ * @returns {Filter<Row> & { hasConditions: boolean, hasWords: boolean }}
  */
 export function filter(text, fields, words) {
-  /** @type {Filter[]} */
+  /** @type {Filter<Row>[]} */
   const all = [];
   let conditions = 0;
   for (const word of text.split(/\s+/).filter(Boolean)) {

@@ -8,33 +8,30 @@ const clock = new Intl.DateTimeFormat(undefined, { hour: '2-digit', minute: '2-d
 const minutes = new Intl.DateTimeFormat(undefined, { day: 'numeric', month: 'short', hour: '2-digit', minute: '2-digit' });
 const dateTime = new Intl.DateTimeFormat(undefined, { dateStyle: 'medium', timeStyle: 'medium' });
 
-/** @param {unknown} value Anything but a finite number is shown as a dash. */
-const isMissing = (value) => typeof value !== 'number' || !Number.isFinite(value);
+/** Anything but a finite number is shown as a dash. @param {unknown} value @returns {value is number} */
+const isKnown = (value) => Number.isFinite(value);
 
-/** 12,345 @param {any} value */
-export const number = (value) => (isMissing(value) ? '–' : integers.format(value));
+/** 12,345 @param {unknown} value */
+export const number = (value) => (isKnown(value) ? integers.format(value) : '–');
 
-/** 1,204/s; 56.8/s; 0.25/s @param {any} value per second */
+/** 1,204/s; 56.8/s; 0.25/s @param {unknown} value per second */
 export function rate(value) {
-  if (isMissing(value)) return '–';
+  if (!isKnown(value)) return '–';
   const digits = value >= 100 ? integers.format(Math.round(value)) : value >= 1 ? tenths.format(value) : hundredths.format(value);
   return `${digits}/s`;
 }
 
-/** 1.4 MiB @param {any} value */
+/** 1.4 MiB @param {unknown} value */
 export function bytes(value) {
-  if (isMissing(value)) return '–';
+  if (!isKnown(value)) return '–';
   let unit = 0;
-  while (Math.abs(value) >= 1024 && unit < 5) {
-    value /= 1024;
-    unit += 1;
-  }
-  return `${short.format(value)} ${['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'][unit]}`;
+  while (Math.abs(value) >= 1024 ** (unit + 1) && unit < 5) unit += 1;
+  return `${short.format(value / 1024 ** unit)} ${['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'][unit]}`;
 }
 
-/** 3 d 4 h; 12 s; 40 ms @param {any} ms */
+/** 3 d 4 h; 12 s; 40 ms @param {unknown} ms */
 export function age(ms) {
-  if (isMissing(ms)) return '–';
+  if (!isKnown(ms)) return '–';
   if (ms < 1000) return `${Math.round(ms)} ms`;
   const parts = [
     [Math.floor(ms / 86_400_000), 'd'],
@@ -53,10 +50,10 @@ export const time = (ms) => clock.format(ms);
 /** The local date and time, to the minute. @param {number} ms since 1970 */
 export const day = (ms) => minutes.format(ms);
 
-/** The local date and time, to the second. @param {any} when ms since 1970, or RFC 3339 */
+/** The local date and time, to the second. @param {number | string | null | undefined} when ms since 1970, or RFC 3339 */
 export function date(when) {
-  const parsed = new Date(when);
-  return when === null || when === undefined || Number.isNaN(parsed.getTime()) ? '–' : dateTime.format(parsed);
+  const parsed = new Date(when ?? NaN);
+  return Number.isNaN(parsed.getTime()) ? '–' : dateTime.format(parsed);
 }
 
 /** Explanations of the message counts of a queue, a virtual host or the cluster. */
@@ -67,8 +64,8 @@ export const COUNT_HELP = {
   delayed: 'Messages whose delay has not elapsed. They count neither as ready nor in the total',
 };
 
-/** The sum, or NaN if any value is unknown. @param {any[]} values @returns {number} */
-export const sum = (values) => values.reduce((total, value) => total + (value ?? NaN), 0);
+/** The sum, or NaN if any value is unknown. @param {(number | null | undefined)[]} values @returns {number} */
+export const sum = (values) => values.reduce((/** @type {number} */ total, value) => total + (value ?? NaN), 0);
 
 /** Every message that deleting this queue would lose, or NaN if that is unknown. @param {QueueRow} queue */
 export const storedMessages = (queue) => sum([queue.messages, queue.messages_delayed ?? 0]);
@@ -84,7 +81,7 @@ export function queueContents({ messages, messages_delayed: delayed }) {
 export const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
 
 /** Like `plural`, for a count in a sentence that may be unknown. @param {number} count @param {string} one */
-export const countOf = (count, one) => (isMissing(count) ? `an unknown number of ${one}s` : plural(count, one));
+export const countOf = (count, one) => (isKnown(count) ? plural(count, one) : `an unknown number of ${one}s`);
 
 /** The singular of a list's label, such as “queues” or “policies”. @param {string} many */
 export const singular = (many) => many.replace(/ies$/, 'y').replace(/s$/, '');

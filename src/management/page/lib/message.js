@@ -52,7 +52,7 @@ const PROPERTIES = [
 
 /**
  * Copies an object without the given keys. Republished messages omit `user_id`, because it must match the publishing user.
- * @param {Record<string, any>} object
+ * @template Value @param {Record<string, Value>} object
  * @param {...string} keys
  */
 export const without = (object, ...keys) => Object.fromEntries(Object.entries(object).filter(([key]) => !keys.includes(key)));
@@ -60,13 +60,13 @@ export const without = (object, ...keys) => Object.fromEntries(Object.entries(ob
 /** Headers that the broker adds when it dead-letters or redelivers a message. */
 const BROKER_HEADERS = /^x-(death|first-death-.*|last-death-.*|delivery-count|acquired-count)$/;
 
-/** The headers that a message was published with. @param {Record<string, any>} [headers] */
+/** The headers that a message was published with. @param {Record<string, unknown>} [headers] */
 export const publishedHeaders = (headers = {}) => Object.fromEntries(Object.entries(headers).filter(([key]) => !BROKER_HEADERS.test(key)));
 
 /**
  * Converts a message to initial values for the publish form.
  * @param {MessageRow} message
- * @returns {Promise<Record<string, any>>}
+ * @returns {Promise<Record<string, unknown>>}
  */
 export async function toFormValues(message) {
   const { headers = {}, delivery_mode = 1, ...properties } = message.properties ?? {};

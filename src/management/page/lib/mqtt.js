@@ -13,10 +13,10 @@ const CLIENT_ID_BYTES_MAX = 255 - 'mqtt-subscription-qos0'.length;
 /** @param {ConnectionRow} connection */
 export const isMqtt = (connection) => Boolean(connection.protocol?.includes('MQTT'));
 
-/** A binding has the filter as an argument if its routing key does not lead back to it. @param {any} binding */
+/** A binding has the filter as an argument if its routing key does not lead back to it. @param {BindingRow} binding */
 const topicFilter = (binding) => binding.arguments?.['x-mqtt-filter'] ?? binding.routing_key.replaceAll('.', '/').replaceAll('*', '+');
 
-/** A binding without subscription options has the QoS that ends its queue's name. @param {any} binding */
+/** A binding without subscription options has the QoS that ends its queue's name. @param {BindingRow} binding */
 const qos = (binding) => binding.arguments?.['x-mqtt-subscription-opts']?.qos ?? Number(binding.destination.at(-1));
 
 /** @param {import('./page.js').Page} page @param {string} vhost @param {string} clientId */
@@ -38,7 +38,7 @@ export function mqttSections(page) {
     id: 'mqtt-subscriptions',
     label: 'subscriptions',
     search: false,
-    key: (row) => JSON.stringify([row.source, row.destination, row.properties_key]),
+    key: (/** @type {BindingRow & { queue: QueueRow }} */ row) => JSON.stringify([row.source, row.destination, row.properties_key]),
     columns: [
       { id: 'filter', label: 'Topic filter', value: topicFilter, show: (row) => h('code', topicFilter(row)) },
       { id: 'qos', label: 'QoS', value: qos },
@@ -52,7 +52,7 @@ export function mqttSections(page) {
     ],
     empty: empty('This session has no subscriptions of its own.'),
   });
-  return async (/** @type {any} */ { vhost, client_properties: client }) => {
+  return async (/** @type {ConnectionRow} */ { vhost, client_properties: client }) => {
     if (new TextEncoder().encode(client.client_id).length > CLIENT_ID_BYTES_MAX) return null;
     const rows = await page.secondary('subscriptions', () => loadSubscriptions(page, vhost, client.client_id));
     const hasSessionPage = page.leveret && page.user.can('monitoring');

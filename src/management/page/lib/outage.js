@@ -174,7 +174,10 @@ export const outageEntry = (found, doctor, queues = []) =>
 /** Renders nothing while the cluster is healthy. @param {NodeRow[]} [nodes] @param {SetStatus[] | null} [sets] */
 export const outage = (nodes, sets) => outageEntry(findOutage(nodes, sets));
 
-/** Renders the line above every page, or nothing while the cluster is healthy. @param {any} summary the response of `leveret/outage` */
+/**
+ * Renders the line above every page, or nothing while the cluster is healthy.
+ * @param {{ unreachable_nodes: number, sets_without_leader: number, topology_has_leader: boolean }} summary from `leveret/outage`
+ */
 export function outageBanner(summary) {
   const { unreachable_nodes: nodes, sets_without_leader: sets, topology_has_leader: topology } = summary;
   const lacksLeaders = sets > 0 || !topology;
@@ -207,18 +210,19 @@ export function incompleteList(page) {
 /** Warns about data from a replica whose Raft group has no leader. @param {string} warning @param {Child} reason */
 export const staleNotice = (warning, reason) => h('p', { role: 'status', 'data-testid': 'stale' }, h('strong', warning), ' ', reason);
 
-/** @param {QueueRow} queue */
-export const isUnavailable = (queue) => ['down', 'minority'].includes(queue.state);
+/** @param {Partial<QueueRow>} queue */
+export const isUnavailable = ({ state }) => state === 'down' || state === 'minority';
 
 /** Whether totals would leave out messages. Only the leader of a broker set counts them. @param {Outage | null} found */
 const hidesMessages = (found) => found !== null && found.sets.some((set) => set.queues > 0);
 
-/** @param {any} object @param {RegExp} names @returns {any} */
-const withoutFields = (object, names) => Object.fromEntries(Object.entries(object).filter(([name]) => !names.test(name)));
+/** @template {object} Row @param {Row} object @param {RegExp} names */
+const withoutFields = (object, names) =>
+  /** @type {Row} */ (Object.fromEntries(Object.entries(object).filter(([name]) => !names.test(name))));
 
 /**
  * Removes the present message counts of a virtual host or the cluster if the outage makes them unknown. Their history stays.
- * @param {any} totals @param {Outage | null} found
+ * @template {object} Row @param {Row} totals @param {Outage | null} found
  */
 export const knownTotals = (totals, found) => (hidesMessages(found) ? withoutFields(totals, /^messages(?!.*_details$)/) : totals);
 
@@ -227,10 +231,10 @@ export const knownTotals = (totals, found) => (hidesMessages(found) ? withoutFie
  * @param {QueueRow} queue
  */
 export function knownQueueFields(queue) {
-  if (queue.state === 'minority') return { ...queue, node: undefined };
+  if (queue.state === 'minority') return withoutFields(queue, /^node$/);
   if (queue.state !== 'down') return queue;
   const known = withoutFields(queue, /^(message|consumers|consumer_capacity|consumer_utilisation|counts_partial)/);
-  return queue.counts_partial ? { ...known, node: undefined } : known;
+  return queue.counts_partial ? withoutFields(known, /^node$/) : known;
 }
 
 /** Finds an outage from the state of the broker sets. @param {Page} page */

@@ -52,7 +52,7 @@ export function partitionsSection(page) {
     id: 'partitions',
     label: 'partitions',
     search: false,
-    key: (part) => String(part.set),
+    key: (/** @type {Partition} */ part) => String(part.set),
     columns: [
       {
         id: 'set',

@@ -2,8 +2,6 @@
 import { element, h, render } from './dom.js';
 import { bytes as size } from './format.js';
 
-/** @typedef {{ payload: string, payload_encoding: string, properties?: any }} EncodedPayload as the API returns it */
-
 /** Limits the decompressed size, because a small input can expand enormously. */
 const DECOMPRESSED_MAX = 32 << 20;
 /** More text than this makes browsers slow. */
@@ -17,7 +15,7 @@ const FORMATS = [
   ['base64', 'Base64'],
 ];
 
-/** @param {EncodedPayload} message @returns {Uint8Array<ArrayBuffer>} */
+/** @param {MessageRow} message @returns {Uint8Array<ArrayBuffer>} */
 export const bytesOf = ({ payload, payload_encoding: encoding }) =>
   encoding === 'base64' ? Uint8Array.from(atob(payload), (char) => char.charCodeAt(0)) : new TextEncoder().encode(payload);
 
@@ -43,7 +41,7 @@ const AMQP_VALUE = [0x00, 0x53, 0x77];
 /** The size of the length field after the type codes `str8-utf8` and `str32-utf8`. @type {Record<number, number>} */
 const STRING_LENGTH_BYTES = { 0xa1: 1, 0xb1: 4 };
 
-/** The UTF-8 bytes of an AMQP 1.0 string body, which may be truncated, or null for any other body. @param {EncodedPayload} message */
+/** The UTF-8 bytes of an AMQP 1.0 string body, which may be truncated, or null for any other body. @param {MessageRow} message */
 export function amqp10String(message) {
   if (message.properties?.type !== 'amqp-1.0') return null;
   const bytes = bytesOf(message);
@@ -118,7 +116,7 @@ let preferredFormat = '';
 
 /**
  * Shows a payload in the most suitable format, unless the user has chosen another.
- * @param {EncodedPayload} message
+ * @param {MessageRow} message
  * @param {import('./dom.js').Child} tools
  */
 export async function payloadView(message, tools) {

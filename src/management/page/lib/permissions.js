@@ -7,14 +7,15 @@ import { empty, link } from './components.js';
 import { table } from './table.js';
 
 /** @typedef {import('./form.js').Field} Field */
+/** @typedef {(PermissionRow | TopicPermissionRow) & { configure?: string, exchange?: string }} Row */
 
-/** @type {[string, string, string][]} */
+/** @type {[import('./access.js').Permission, string, string][]} */
 const PATTERNS = [
   ['configure', 'Configure regexp', 'Queues and exchanges that the user can declare and delete.'],
   ['write', 'Write regexp', 'Exchanges that the user can publish to, and queues that the user can bind.'],
   ['read', 'Read regexp', 'Queues that the user can consume from and purge, and exchanges that the user can bind to.'],
 ];
-/** @type {[string, string, string][]} */
+/** @type {[import('./access.js').Permission, string, string][]} */
 const TOPIC_PATTERNS = [
   ['write', 'Write regexp', 'Routing keys that the user can publish with.'],
   ['read', 'Read regexp', 'Routing keys that the user can bind with.'],
@@ -42,7 +43,7 @@ export function permissionsEditor(page, { user, vhost, topics = false }) {
 
   /**
    * The form that adds or edits one permission. It omits the fields that the page or the row already determines.
-   * @param {any} [row]
+   * @param {Row} [row]
    * @param {() => void} [done]
    */
   const edit = (row, done) =>
@@ -78,7 +79,7 @@ export function permissionsEditor(page, { user, vhost, topics = false }) {
         ...patterns.map(([name, label, hint]) => /** @type {Field} */ ({ name, label, hint, value: row ? row[name] : '.*' })),
       ],
       send: async (values) => {
-        const { user: username, vhost: virtualHost, ...rest } = { user, vhost, ...row, ...values };
+        const { user: username, vhost: virtualHost, ...rest } = /** @type {Row} */ ({ user, vhost, ...row, ...values });
         await page.api.put(path`${kind}/${virtualHost}/${username}`, rest);
         done?.();
         page.refresh();
@@ -86,7 +87,7 @@ export function permissionsEditor(page, { user, vhost, topics = false }) {
       },
     });
 
-  /** @param {any} row */
+  /** @param {Row} row */
   const clear = async (row) => {
     const text = topics
       ? `${row.user} will be able to use any routing key of ${row.exchange || 'the default exchange'} in ${row.vhost}.`
@@ -101,15 +102,13 @@ export function permissionsEditor(page, { user, vhost, topics = false }) {
     id: `${kind}-${user === undefined ? 'vhost' : 'user'}`,
     label: `${label}s`,
     search: user === undefined,
-    key: (row) => JSON.stringify([row.user, row.vhost, row.exchange]),
+    key: (/** @type {Row} */ row) => JSON.stringify([row.user, row.vhost, row.exchange]),
     columns: [
       user === undefined
         ? { id: 'user', label: 'User', show: (row) => link(`#/${path`users/${row.user}`}`, row.user) }
         : { id: 'vhost', label: 'Virtual host', show: (row) => link(`#/${path`vhosts/${row.vhost}`}`, row.vhost) },
-      ...(topics
-        ? [{ id: 'exchange', label: 'Exchange', show: (/** @type {TopicPermissionRow} */ row) => row.exchange || '(AMQP default)' }]
-        : []),
-      ...patterns.map(([id, label]) => ({ id, label, show: (/** @type {any} */ row) => h('code', row[id] === '' ? '(none)' : row[id]) })),
+      ...(topics ? [{ id: 'exchange', label: 'Exchange', show: (/** @type {Row} */ row) => row.exchange || '(AMQP default)' }] : []),
+      ...patterns.map(([id, label]) => ({ id, label, show: (/** @type {Row} */ row) => h('code', row[id] === '' ? '(none)' : row[id]) })),
       {
         id: 'change',
         label: '',
@@ -140,7 +139,7 @@ export function permissionsEditor(page, { user, vhost, topics = false }) {
         ),
   });
   const add = edit();
-  /** @param {any[]} rows */
+  /** @param {Row[]} rows */
   const show = (rows) => [
     list.show(rows),
     h('details', { class: 'more', 'data-testid': `add-${kind}`, open: !topics && rows.length === 0 }, h('summary', `Set ${label}`), add),

@@ -10,7 +10,7 @@ import { link, to } from './components.js';
  * @param {string} vhost
  * @param {string} name
  * @param {string} [tab]
- * @param {Record<string, any>} [query]
+ * @param {import('./api.js').Query} [query]
  */
 export function queueTabHref(vhost, name, tab = '', query = {}) {
   const parameters = Object.entries(query).filter(([, value]) => value !== undefined && value !== '');

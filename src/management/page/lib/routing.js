@@ -5,12 +5,10 @@ import { argument, plural } from './format.js';
 
 /**
  * @typedef {{ key: string, headers: Record<string, unknown> }} Message
- * @typedef {{ source: string, destination: string, destination_type: string, routing_key: string, arguments: Record<string, unknown> }}
- *   Binding
- * @typedef {{ type: string, arguments?: Record<string, unknown>, bindings: Binding[], alternate?: string }} Exchange
+ * @typedef {{ type: string, arguments?: Record<string, unknown>, bindings: BindingRow[], alternate?: string }} Exchange
  *
  * @typedef {object} BindingResult the result for one binding
- * @property {Binding} binding
+ * @property {BindingRow} binding
  * @property {boolean | 'one'} matches `one` means that exactly one of the bindings with this result gets the message
  * @property {string} reason
  *
@@ -80,7 +78,7 @@ export function matchBindings(exchange, message) {
 }
 
 /**
- * @param {string} type @param {Binding} binding @param {string[]} keys @param {Record<string, unknown>} headers
+ * @param {string} type @param {BindingRow} binding @param {string[]} keys @param {Record<string, unknown>} headers
  * @returns {{ matches: boolean | 'one', reason: string }}
  */
 function matchBinding(type, binding, keys, headers) {

@@ -2,12 +2,12 @@
 import { h, textOf } from './dom.js';
 import { pick, text } from './format.js';
 
-/** @typedef {import('./table.js').Column} Column */
+/** @import { Column } from './table.js' */
 
 /**
  * Whether a cell's value, or the text that it shows, matches.
- * @param {Column} column
- * @param {any} row
+ * @template Row
+ * @param {Column<Row>} column @param {Row} row
  * @param {(text: string) => boolean} matches
  */
 export function cellMatches(column, row, matches) {
@@ -19,7 +19,7 @@ export function cellMatches(column, row, matches) {
 
 /**
  * Returns the fields in which the broker looks for words. It cannot search a column whose text the browser computes.
- * @param {Column[]} columns the columns that are shown
+ * @param {Column<never>[]} columns the columns that are shown
  */
 export function wordFields(columns) {
   const fields = columns.filter(({ number, value, format }) => !(number || value || format)).map(({ id }) => id);
@@ -51,7 +51,7 @@ export const allTextOffer = (namesOnly, onclick) =>
 
 /**
  * The search field and the switch for regular expressions.
- * @param {import('./table.js').Options} options
+ * @param {{ id: string, label: string, fields?: import('./filter.js').Fields }} options
  * @param {{ pattern: string, regex: boolean }} search
  * @param {(change: { pattern?: string, regex?: boolean }) => void} onChange
  */

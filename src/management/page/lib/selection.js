@@ -109,7 +109,7 @@ export function selectionActions(page, { vhost, name, reload }) {
   }
 
   return {
-    /** @type {import('./table.js').Action[]} */
+    /** @type {import('./table.js').Action<BrowsedMessage>[]} */
     actions: [
       { label: 'Move…', run: move, allowed: () => mayPublish(page, vhost) },
       { label: 'Redrive…', run: redrive, allowed: () => mayPublish(page, vhost) },

@@ -5,7 +5,7 @@ import { bytes, text } from './format.js';
 import { notLoaded } from './secondary.js';
 import { table } from './table.js';
 
-/** @typedef {import('./table.js').Column} Column */
+/** @typedef {import('./table.js').Column<any>} Column Sessions and links have no generated row type. */
 
 /** @param {ConnectionRow} connection */
 export const isAmqp10 = (connection) => Boolean(connection.protocol?.endsWith('AMQP 1-0'));
@@ -85,7 +85,7 @@ export function sessionSections(page) {
     ]),
     empty: empty('The client has no links that receive messages.'),
   });
-  return async (/** @type {any} */ { name, vhost }) => {
+  return async (/** @type {ConnectionRow} */ { name, vhost }) => {
     /** @type {any[] | undefined} */
     const all = await page.secondary('sessions', () => page.api.get(path`connections/${name}/sessions`));
     if (!all) return section('connection-sessions', 'Sessions', notLoaded());

@@ -35,7 +35,7 @@ let entries = [];
 const available = new Set();
 /** @type {{ user: import('./page.js').User, overview: Overview, vhosts: string[], leveret: boolean } | null} */
 let session = null;
-/** @type {any[] | null} */
+/** @type {PermissionRow[] | null} */
 let permissions = null;
 let vhost = recall('vhost', '');
 let period = recall('refresh', 5);
@@ -103,7 +103,7 @@ function skip(event) {
 }
 
 /** @param {Api} api @returns {Promise<string[]>} */
-const vhostNames = async (api) => (await api.get('vhosts', { columns: 'name' })).map((/** @type {any} */ one) => one.name);
+const vhostNames = async (api) => (await api.get('vhosts', { columns: 'name' })).map((/** @type {VhostRow} */ one) => one.name);
 
 /** @param {string[]} names */
 function setVhosts(names) {

@@ -4,7 +4,7 @@ import { text } from './format.js';
 /** Natural order: “q9” sorts before “q10”. */
 const collator = new Intl.Collator(undefined, { numeric: true });
 
-/** @param {any} a @param {any} b Missing values sort first, as in the API. */
+/** @param {unknown} a @param {unknown} b Missing values sort first, as in the API. */
 export const compare = (a, b) =>
   typeof a === 'string' && typeof b === 'string'
     ? collator.compare(a, b)

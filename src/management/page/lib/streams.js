@@ -7,7 +7,7 @@ import { notLoaded } from './secondary.js';
 import { table } from './table.js';
 
 /** @typedef {import('./page.js').Page} Page */
-/** @typedef {import('./table.js').Column} Column */
+/** @typedef {import('./table.js').Column<any>} Column Stream clients have no generated row type. */
 
 /** @param {Page} page */
 export const supportsStreamProtocol = (page) =>
@@ -47,7 +47,7 @@ const CONSUMER_COLUMNS = [
   { id: 'properties', label: 'Properties', fixed: false, show: (one) => args(one.properties) },
 ];
 
-/** @param {string} id @param {string} title @param {ReturnType<typeof table>} list @param {any[] | undefined} rows */
+/** @param {string} id @param {string} title @param {ReturnType<typeof table>} list @param {unknown[] | undefined} rows */
 const listSection = (id, title, list, rows) => section(id, title, rows ? list.show(rows) : notLoaded(), { count: rows?.length });
 
 /**
@@ -66,7 +66,7 @@ function clientSections(page, owner) {
       empty: empty(`No ${kind} use this ${owner === 'queue' ? 'stream over the stream protocol' : 'connection'}.`),
     });
   const lists = { publishers: list('publishers', PUBLISHER_COLUMNS), consumers: list('consumers', CONSUMER_COLUMNS) };
-  return (/** @type {any[] | undefined} */ publishers, /** @type {any[] | undefined} */ consumers) => [
+  return (/** @type {unknown[] | undefined} */ publishers, /** @type {unknown[] | undefined} */ consumers) => [
     listSection(`${owner}-stream-publishers`, 'Stream publishers', lists.publishers, publishers),
     listSection(`${owner}-stream-consumers`, 'Stream consumers', lists.consumers, consumers),
   ];
@@ -75,7 +75,7 @@ function clientSections(page, owner) {
 /** Create it once per visit. The result loads and renders the sections of a stream connection. @param {Page} page */
 export function streamConnectionSections(page) {
   const show = clientSections(page, 'connection');
-  return async (/** @type {any} */ { vhost, name }) => {
+  return async (/** @type {ConnectionRow} */ { vhost, name }) => {
     /** @param {string} kind */
     const load = (kind) => page.secondary(`stream ${kind}`, () => page.api.get(path`stream/connections/${vhost}/${name}/${kind}`));
     return show(...(await Promise.all([load('publishers'), load('consumers')])));
@@ -129,7 +129,7 @@ export function streamSections(page, vhost, name) {
     empty: empty('No publisher has used deduplication.'),
   });
   const loadConsumers = async () =>
-    (await page.api.get(path`stream/consumers/${vhost}`)).filter((/** @type {any} */ one) => one.queue.name === name);
+    (await page.api.get(path`stream/consumers/${vhost}`)).filter((/** @type {{ queue: QueueName }} */ one) => one.queue.name === name);
   return async () => {
     const [publishers, consumers, tracking] = await Promise.all([
       page.secondary('stream publishers', () => page.api.get(path`stream/publishers/${vhost}/${name}`)),

@@ -14,16 +14,16 @@ import { compare, matcher } from './sorting.js';
 import { recall, remember } from './store.js';
 import { choose as chooseView } from './views.js';
 
+/** @import { Child } from './dom.js' */
 /**
- * @typedef {import('./dom.js').Child} Child
- *
+ * @template [Row=unknown]
  * @typedef {object} Column
  * @property {string} id a path in the row, as the API's `sort` names it: `message_stats.publish_details.rate`
  * @property {string} label
  * @property {string} [group] a heading over several columns
- * @property {(row: any) => unknown} [value] for sorting and CSV, instead of the value at `id`
+ * @property {(row: Row) => unknown} [value] for sorting and CSV, instead of the value at `id`
  * @property {(value: any) => string} [format]
- * @property {(row: any) => Child} [show] renders the cell, instead of the formatted value
+ * @property {(row: Row) => Child} [show] renders the cell, instead of the formatted value
  * @property {boolean} [number] right-aligned, and sorted in descending order first
  * @property {boolean} [hidden] hidden until the user selects it
  * @property {boolean} [merged] another column shows its value, so searches and CSV exports include it while it is hidden
@@ -31,24 +31,28 @@ import { choose as chooseView } from './views.js';
  * @property {boolean} [fixed] false disables sorting by this column
  * @property {string} [title] explains the column
  * @property {boolean} [time] holds a time, which CSV exports as ISO 8601; implied by `format: date`
- *
+ */
+/**
+ * @template Row
  * @typedef {object} Action an action on the selected rows
  * @property {string} label
  * @property {boolean} [danger]
- * @property {(row: any) => boolean} [allowed] the action is offered only if this holds for every selected row
+ * @property {(row: Row) => boolean} [allowed] the action is offered only if this holds for every selected row
  * @property {string} [id] the test ID, for lists with several actions
- * @property {(rows: any[]) => Promise<unknown>} run resolves to false to keep the rows selected
- *
+ * @property {(rows: Row[]) => Promise<unknown>} run resolves to false to keep the rows selected
+ */
+/**
+ * @template Row
  * @typedef {object} Options
  * @property {string} id
  * @property {string} label the plural name of the rows: `queues`
- * @property {Column[]} columns
- * @property {(row: any) => string} [key] identifies a row; the default is its vhost and name
+ * @property {Column<Row>[]} columns
+ * @property {(row: Row) => string} [key] identifies a row; the default is its vhost and name
  * @property {() => string} [path] the API path of the list
  * @property {() => import('./api.js').Query} [query]
- * @property {(row: any) => any} [prepare] converts each row of a page that the API returns
+ * @property {(row: Row) => Row} [prepare] converts each row of a page that the API returns
  * @property {Child} [empty] shown when the list has no rows
- * @property {Action[]} [actions]
+ * @property {Action<Row>[]} [actions]
  * @property {string[]} [narrow] the columns that a phone shows by default
  * @property {boolean} [search] false hides the search field
  * @property {() => boolean} [searchesLocally] whether the browser must evaluate searches, because `prepare` changes the rows
@@ -66,26 +70,27 @@ const PHONE = matchMedia('(max-width: 760px)');
 
 /**
  * Create it once per visit, and place the result of `load` or `show` in the view.
+ * @template [Row=any] inferred from a typed callback; a list without a generated row type stays unchecked
  * @param {import('./page.js').Page} page
- * @param {Options} options
+ * @param {Options<Row>} options
  */
 export function table(page, options) {
   const { id, label, columns, actions = [] } = options;
-  const keyOf = options.key ?? ((row) => `${row.vhost ?? ''}/${row.name}`);
+  const keyOf = options.key ?? ((row) => `${pick(row, 'vhost') ?? ''}/${pick(row, 'name')}`);
   let { sort, reverse } = recall(`table.${id}.sort`, { sort: '', reverse: false });
   /** @type {Record<string, boolean>} */
   const columnChoices = recall(`table.${id}.columns`, {});
   let pattern = recall(`table.${id}.pattern`, '');
   let regex = recall(`table.${id}.regex`, false);
-  /** Rows by index. For a paginated list, only the loaded pages are filled. @type {any[]} */
+  /** Rows by index. For a paginated list, only the loaded pages are filled. @type {Row[]} */
   let rows = [];
-  /** All rows, if the whole list is held in the browser. @type {any[] | null} */
+  /** All rows, if the whole list is held in the browser. @type {Row[] | null} */
   let local = null;
   /** Whether all rows were loaded because the server cannot evaluate the search. */
   let filteredLocally = false;
   /** Whether the user has asked the browser to search a long list. It lasts until the search changes. */
   let searchesAllText = false;
-  /** The columns that the browser searches. @type {Column[]} */
+  /** The columns that the browser searches. @type {Column<Row>[]} */
   let searched = [];
   let count = 0;
   let total = 0;
@@ -93,7 +98,7 @@ export function table(page, options) {
   let generation = 0;
   /** @type {Set<number>} */
   const loadingPages = new Set();
-  /** @type {Map<string, any>} */
+  /** @type {Map<string, Row>} */
   const selected = new Map();
   /** The keys that were selected when the search last changed. @type {string[]} */
   let selectedEarlier = [];
@@ -119,7 +124,7 @@ export function table(page, options) {
   resized.observe(scroller);
   page.leaving.addEventListener('abort', () => resized.disconnect());
 
-  /** @param {Column} column */
+  /** @param {Column<Row>} column */
   function isShown(column) {
     const fitsScreen = !options.narrow || !PHONE.matches || options.narrow.includes(column.id);
     return (
@@ -131,12 +136,12 @@ export function table(page, options) {
   /** The columns that the broker searches. They do not depend on the loaded rows, so that all requests of a search select the same rows. */
   const searchable = () =>
     columns.filter((column) => column.merged || (column.sparse ? columnChoices[column.id] !== false : isShown(column)));
-  /** @param {Column} column @param {any} row */
+  /** @param {Column<Row>} column @param {Row} row */
   const valueOf = (column, row) => (column.value ? column.value(row) : pick(row, column.id));
 
   const { prepare = (row) => row } = options;
 
-  /** Whether the text of one of a row's cells matches. @param {any} row @param {string} wanted */
+  /** Whether the text of one of a row's cells matches. @param {Row} row @param {string} wanted */
   function rowMatches(row, wanted) {
     const matches = matcher(wanted, regex);
     return !matches || searched.some((column) => cellMatches(column, row, matches));
@@ -154,7 +159,7 @@ export function table(page, options) {
   /** The API's `filter` for the search. Without one, the broker matches the pattern against names. */
   const brokerFilter = () => (page.leveret && !regex && pattern ? parseSearch().text : undefined);
 
-  /** Fetches all rows, with only the fields in use if there are conditions. @param {import('./filter.js').Filter | null} parsed */
+  /** Fetches all rows, with only the fields in use if there are conditions. @param {import('./filter.js').Filter<Row> | null} parsed */
   const fetchAll = (parsed) =>
     page.api.get(/** @type {() => string} */ (options.path)(), {
       ...options.query?.(),
@@ -179,13 +184,13 @@ export function table(page, options) {
     });
   };
 
-  /** @param {number} from @param {any} response */
+  /** @param {number} from @param {Row[] | { items: Row[], total_count: number, filtered_count: number }} response */
   function storePage(from, response) {
     if (Array.isArray(response)) return void (local = response.map(prepare));
     local = null;
     total = response.total_count;
     count = response.filtered_count;
-    response.items.forEach((/** @type {any} */ row, /** @type {number} */ at) => (rows[from + at] = prepare(row)));
+    response.items.forEach((row, at) => (rows[from + at] = prepare(row)));
     rows.length = count;
   }
 
@@ -247,7 +252,7 @@ export function table(page, options) {
     count = rows.length;
   }
 
-  /** @param {any[]} list */
+  /** @param {Row[]} list */
   function show(list) {
     local = list;
     arrange();
@@ -333,7 +338,7 @@ export function table(page, options) {
   /** Every row, for CSV and for selecting all. */
   async function all() {
     if (local || count <= rows.filter(() => true).length) return rows;
-    /** @type {any[]} */
+    /** @type {Row[]} */
     const found = [];
     for (let at = 1; ; at += 1) {
       const response = await fetchPage(at, 500);
@@ -345,7 +350,7 @@ export function table(page, options) {
   const csv = async () => exportCsv(id, included(), await all(), valueOf);
 
   function chooseColumns() {
-    /** @param {Column} column */
+    /** @param {Column<Row>} column */
     const toggle = (column) => (/** @type {Event} */ event) => {
       columnChoices[column.id] = /** @type {HTMLInputElement} */ (event.target).checked;
       remember(`table.${id}.columns`, columnChoices);
@@ -371,7 +376,7 @@ export function table(page, options) {
     });
   };
 
-  /** @param {Column} column */
+  /** @param {Column<Row>} column */
   const sortBy = (column) => () => {
     reverse = sort === column.id ? !reverse : Boolean(column.number);
     sort = column.id;
@@ -545,7 +550,7 @@ export function table(page, options) {
     }
   }
 
-  /** @param {any} row @param {Column[]} shown @param {number} at @param {boolean} long */
+  /** @param {Row} row @param {Column<Row>[]} shown @param {number} at @param {boolean} long */
   function line(row, shown, at, long) {
     const key = keyOf(row);
     return h(
@@ -557,7 +562,7 @@ export function table(page, options) {
           { class: 'pick' },
           h('input', {
             type: 'checkbox',
-            'aria-label': `Select ${row.name ?? key}`,
+            'aria-label': `Select ${pick(row, 'name') ?? key}`,
             checked: selected.has(key),
             onchange: (/** @type {Event} */ event) => {
               if (/** @type {HTMLInputElement} */ (event.target).checked) selected.set(key, row);
@@ -576,7 +581,7 @@ export function table(page, options) {
     );
   }
 
-  /** @param {Column} column @param {any} row */
+  /** @param {Column<Row>} column @param {Row} row */
   function cell(column, row) {
     if (column.show) return column.show(row);
     const value = valueOf(column, row);

@@ -41,7 +41,7 @@ export function trackTransfer(page, vhost, shovel) {
   let [ran, timer, summary] = [false, 0, ''];
   const at = () => path`parameters/shovel/${vhost}/${shovel}`;
 
-  /** @param {Record<string, any>} value */
+  /** @param {Record<string, unknown>} value */
   async function start(value) {
     // Otherwise the shovel would declare a destination queue that does not exist.
     if (value['dest-queue']) value = { ...value, 'dest-predeclared': true };

@@ -2,7 +2,7 @@
 // gives the same information only to users who know its internals.
 import { path } from '../lib/api.js';
 import { h } from '../lib/dom.js';
-import { bytes, rate } from '../lib/format.js';
+import { bytes, pick, rate } from '../lib/format.js';
 import { empty, link, section, to } from '../lib/components.js';
 import { incompleteList } from '../lib/outage.js';
 import { countsBadge } from '../lib/partitions.js';
@@ -11,7 +11,7 @@ import { table } from '../lib/table.js';
 import { wrappedName } from './channels.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
-/** @typedef {import('../lib/table.js').Column} Column */
+/** @import { Column } from '../lib/table.js' */
 
 /** @type {import('../lib/page.js').PageModule} */
 export default {
@@ -22,26 +22,26 @@ export default {
 
 const SHOWN = 10;
 
-/** @param {any} value bytes per second */
+/** @param {unknown} value bytes per second */
 const byteRate = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '–');
 
-/** @param {string} id @param {string} label @param {(value: any) => string} [format] @returns {Column} */
+/** @param {string} id @param {string} label @param {(value: unknown) => string} [format] @returns {Column} */
 const numberColumn = (id, label, format) => ({ id, label, number: true, format });
 
-/** @type {Column} */
+/** @type {Column<QueueRow>} */
 const QUEUE = {
   id: 'name',
   label: 'Queue',
   show: (queue) => [link(to.queue(queue.vhost, queue.name), queue.name), ' ', countsBadge(queue)],
 };
-/** @type {Column} */
+/** @type {Column<ConnectionRow>} */
 const CONNECTION = {
   id: 'name',
   label: 'Connection',
   show: (one) => link(to.connection(one.name), one.user_provided_name || wrappedName(one.name)),
 };
 
-/** The top lists, each with its sort key. @type {{ id: string, title: string, list: string, sort: string, columns: Column[] }[]} */
+/** The top lists. @type {{ id: string, title: string, list: string, sort: string, columns: Column<QueueRow & ConnectionRow>[] }[]} */
 const LISTS = [
   {
     id: 'incoming',
@@ -105,7 +105,7 @@ function busiest(page) {
         '.',
       ),
       LISTS.map(({ id, title, list, sort }, at) => {
-        const rows = responses[at]?.items.filter((/** @type {any} */ row) => Number(valueAt(row, sort)) > 0);
+        const rows = responses[at]?.items.filter((/** @type {QueueRow | ConnectionRow} */ row) => Number(pick(row, sort)) > 0);
         return section(
           `busiest-${id}`,
           title,
@@ -115,6 +115,3 @@ function busiest(page) {
     ];
   };
 }
-
-/** @param {any} row @param {string} dotted */
-const valueAt = (row, dotted) => dotted.split('.').reduce((value, key) => value?.[key], row);

@@ -51,7 +51,7 @@ const FIELDS = {
   ack: 'message_stats.ack_details.rate',
 };
 
-/** @param {string} id @param {string} label @param {boolean} [hidden] @returns {import('../lib/table.js').Column} */
+/** @param {string} id @param {string} label @param {boolean} [hidden] @returns {import('../lib/table.js').Column<ChannelRow>} */
 const rateColumn = (id, label, hidden) => ({
   id: `message_stats.${id}_details.rate`,
   label,
@@ -61,7 +61,7 @@ const rateColumn = (id, label, hidden) => ({
   hidden,
 });
 
-/** The columns of a channel table. The connection page uses them too. @returns {import('../lib/table.js').Column[]} */
+/** The columns of a channel table. The connection page uses them too. @returns {import('../lib/table.js').Column<ChannelRow>[]} */
 export const columns = () => [
   { id: 'name', label: 'Channel', show: (channel) => link(to.channel(channel.name), wrappedName(channel.name)) },
   { id: 'node', label: 'Node', hidden: true },
@@ -168,7 +168,7 @@ const consumerTable = (page) =>
     id: 'channel-consumers',
     label: 'consumers',
     search: false,
-    key: (consumer) => `${consumer.queue?.name} ${consumer.consumer_tag}`,
+    key: (/** @type {ConsumerRow} */ consumer) => `${consumer.queue?.name} ${consumer.consumer_tag}`,
     columns: [
       { id: 'queue.name', label: 'Queue', show: ({ queue }) => queue?.name && link(to.queue(queue.vhost, queue.name), queue.name) },
       { id: 'consumer_tag', label: 'Consumer tag', show: (consumer) => h('code', consumer.consumer_tag) },

@@ -72,7 +72,7 @@ function cluster(page) {
     id: 'cluster-nodes',
     label: 'nodes',
     search: false,
-    key: (node) => node.name,
+    key: (/** @type {NodeRow} */ node) => node.name,
     columns: [
       { id: 'name', label: 'Node', show: (node) => link(to.node(node.name), node.name) },
       {

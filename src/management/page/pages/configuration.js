@@ -40,7 +40,7 @@ function configuration(page) {
   const keys = table(page, {
     id: 'configuration',
     label: 'keys',
-    key: (key) => key.key,
+    key: (/** @type {ConfigurationRow} */ key) => key.key,
     columns: [
       { id: 'key', label: 'Key', show: (key) => h('code', { title: key.about || undefined }, key.key) },
       {

@@ -34,7 +34,7 @@ const stateOf = (state) =>
 /** The badge for a connection on which an operator has blocked publishing. @param {ConnectionRow} one */
 const blockedBadge = (one) => one.held && badge('publishing blocked', 'warn', one.held);
 
-/** 1.4 KiB/s @param {any} value bytes per second */
+/** 1.4 KiB/s @param {unknown} value bytes per second */
 const byteRate = (value) => (typeof value === 'number' ? `${bytes(value)}/s` : '–');
 
 /** @param {ConnectionRow} connection */
@@ -65,7 +65,7 @@ const GROUPS = {
   host: { label: 'Host', of: ({ peer_host: host }) => host },
 };
 
-/** @returns {import('../lib/table.js').Column[]} */
+/** @returns {import('../lib/table.js').Column<ConnectionRow>[]} */
 const columns = () => [
   { id: 'name', label: 'Name', show: nameCell },
   { id: 'user_provided_name', label: 'Client name', hidden: true, merged: true },
@@ -152,7 +152,7 @@ function list(page) {
   const connections = table(page, {
     id: 'connections',
     label: 'connections',
-    key: (one) => one.name,
+    key: (/** @type {ConnectionRow} */ one) => one.name,
     path: by ? undefined : () => where,
     columns: columns(),
     fields: by ? undefined : FIELDS,

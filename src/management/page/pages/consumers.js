@@ -35,7 +35,7 @@ function list(page) {
   const consumers = table(page, {
     id: 'all-consumers',
     label: 'consumers',
-    key: (one) => `${one.channel_details?.name} ${one.consumer_tag} ${one.queue?.name}`,
+    key: (/** @type {ConsumerRow} */ one) => `${one.channel_details?.name} ${one.consumer_tag} ${one.queue?.name}`,
     path: () => page.within('consumers'),
     // Other brokers return this list unpaginated, and its rows have no `name` to filter by.
     fields: page.leveret ? FIELDS : undefined,

@@ -96,7 +96,7 @@ function valueOf(row, field) {
   return value;
 }
 
-/** @param {any} value */
+/** @param {unknown} value */
 const displayValue = (value) => (canonical(value) === '' ? 'none' : argument(value));
 
 /** @param {string} list @param {any} row */
@@ -197,7 +197,7 @@ function exportForm(page) {
     send: async ({ vhost, name: file, open }) => {
       const all = await page.api.get(vhost ? path`definitions/${vhost}` : 'definitions');
       if (open) for (const list of ['users', 'permissions', 'topic_permissions']) delete all[list];
-      /** @param {string} _ @param {any} value */
+      /** @param {string} _ @param {unknown} value */
       const stripCredentials = (_, value) => (typeof value === 'string' ? value.replace(/^(amqps?:\/\/)[^@/]*@/, '$1') : value);
       download(file, JSON.stringify(all, open ? stripCredentials : undefined, 2), 'application/json');
     },
@@ -216,7 +216,7 @@ function importPanel(page) {
   const list = table(page, {
     id: 'import',
     label: 'definitions',
-    key: (change) => change.key,
+    key: (/** @type {Change} */ change) => change.key,
     columns: [
       { id: 'state', label: 'Import', show: (change) => badge(STATES[/** @type {State} */ (change.state)][0], ...toneOf(change.state)) },
       { id: 'kind', label: 'Kind' },

@@ -78,7 +78,7 @@ function list(page) {
     fields: FIELDS,
     columns: [
       { id: 'vhost', label: 'Virtual host', hidden: page.vhosts.length < 2 || page.vhost !== '' },
-      { id: 'name', label: 'Name', show: ({ vhost, name }) => link(to.exchange(vhost, name), name || DEFAULT) },
+      { id: 'name', label: 'Name', show: (/** @type {ExchangeRow} */ { vhost, name }) => link(to.exchange(vhost, name), name || DEFAULT) },
       { id: 'type', label: 'Type' },
       { id: 'arguments', label: 'Features', fixed: false, value: (row) => JSON.stringify(row.arguments), show: features },
       { id: 'policy', label: 'Policy', show: ({ vhost, policy }) => policy && link(to.policy(vhost, policy), policy) },

@@ -60,7 +60,7 @@ function status(page) {
   const list = table(page, {
     id: 'federation-links',
     label: 'links',
-    key: (row) => `${row.node}/${row.vhost}/${row.id}`,
+    key: (/** @type {FederationLinkRow} */ row) => `${row.node}/${row.vhost}/${row.id}`,
     columns: [
       { id: 'vhost', label: 'Virtual host', hidden: page.vhosts.length < 2 || page.vhost !== '' },
       { id: 'upstream', label: 'Upstream', show: (row) => (may ? link(address(row.vhost, row.upstream), row.upstream) : row.upstream) },

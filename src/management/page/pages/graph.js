@@ -309,7 +309,7 @@ function addVhostLabels(vertices) {
 function setRates(edges, queues, exchanges) {
   /** The incoming and outgoing rate of each vertex. @type {Map<string, [number, number]>} */
   const flows = new Map();
-  /** @param {string} kind @param {any[]} rows @param {string} into @param {string} out */
+  /** @param {string} kind @param {(QueueRow | ExchangeRow)[]} rows @param {string} into @param {string} out */
   const note = (kind, rows, into, out) => {
     for (const { vhost, name, message_stats: stats = {} } of rows)
       flows.set(JSON.stringify([kind, vhost, name]), [stats[into]?.rate ?? 0, stats[out]?.rate ?? 0]);

@@ -40,7 +40,7 @@ function list(page) {
   const keys = table(page, {
     id: 'keys',
     label: 'access keys',
-    key: (key) => key.id,
+    key: (/** @type {AccessKeyRow} */ key) => key.id,
     columns: [
       { id: 'id', label: 'Key ID', show: (key) => h('code', key.id) },
       { id: 'user', label: 'User', hidden: !isAdmin },

@@ -57,7 +57,7 @@ function limitSection(page, kind, label) {
         id: `value.${key}`,
         label: title,
         number: true,
-        format: (/** @type {any} */ value) => (value >= 0 ? number(value) : 'none'),
+        format: (/** @type {number} */ value) => (value >= 0 ? number(value) : 'none'),
       })),
       ...(admin
         ? [

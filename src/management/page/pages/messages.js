@@ -18,7 +18,7 @@ import { consumerOf, deathHistory, headersOf, viewer } from '../lib/viewer.js';
 import { TIME_HINT, toApiTime, toInputText } from '../lib/time-input.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
-/** @typedef {import('../lib/table.js').Column} Column */
+/** @import { Action, Column } from '../lib/table.js' */
 
 /** @type {import('../lib/page.js').PageModule} */
 export default { routes: { '#/queues/:vhost/:name/messages': browse } };
@@ -66,7 +66,7 @@ function browse(page) {
   let reading = false;
   let type = '';
 
-  /** @param {Record<string, any>} change */
+  /** @param {import('../lib/api.js').Query} change */
   const address = (change) => queueTabHref(vhost, name, 'messages', { ...parameters, ...change });
 
   async function search() {
@@ -156,7 +156,7 @@ function browse(page) {
   const selection = selectionActions(page, { vhost, name, reload });
   /** Whether the broker can remove this message individually. It cannot if it is unacked or consumed. @param {BrowsedMessage} item */
   const isRemovable = (item) => isAddressable(item) && type !== 'stream' && ['ready', 'delayed'].includes(state[0]);
-  /** @type {import('../lib/table.js').Action[]} */
+  /** @type {Action<BrowsedMessage>[]} */
   const actions = [{ label: 'Copy…', run: copyTo, allowed: () => page.may('write', vhost) }];
   const list = messageTable(page, state[0], () => found?.at ?? 0, {
     show: (row) =>
@@ -328,10 +328,10 @@ function preview(message) {
 
 /**
  * @param {Page} page @param {string} state @param {() => number} now
- * @param {{ show: (row: BrowsedMessage) => void, actions: import('../lib/table.js').Action[] }} handlers
+ * @param {{ show: (row: BrowsedMessage) => void, actions: Action<BrowsedMessage>[] }} handlers
  */
 function messageTable(page, state, now, { show, actions }) {
-  /** @param {string} name @returns {Column} */
+  /** @param {string} name @returns {Column<BrowsedMessage>} */
   const header = (name) => ({
     id: `header ${name}`,
     label: name,
@@ -340,7 +340,7 @@ function messageTable(page, state, now, { show, actions }) {
     value: (row) => headersOf(row)[name],
   });
   // These columns are shown only if a message has a value for them.
-  /** @type {Column} */
+  /** @type {Column<BrowsedMessage>} */
   const properties = {
     id: 'properties',
     label: 'Properties',
@@ -348,7 +348,7 @@ function messageTable(page, state, now, { show, actions }) {
     value: (row) => without(row.properties, 'headers'),
     show: (row) => h('span', { class: 'cut' }, pairs(distinctiveProperties(row))),
   };
-  /** @type {Column} */
+  /** @type {Column<BrowsedMessage>} */
   const headers = {
     id: 'headers',
     label: 'Headers',
@@ -356,7 +356,7 @@ function messageTable(page, state, now, { show, actions }) {
     value: headersOf,
     show: (row) => h('span', { class: 'cut' }, pairs(publishedHeaders(headersOf(row)))),
   };
-  /** @type {Column} */
+  /** @type {Column<BrowsedMessage>} */
   const sourceQueue = {
     id: 'died',
     label: 'Source queue',
@@ -366,7 +366,7 @@ function messageTable(page, state, now, { show, actions }) {
       return last && h('span', { class: 'cut' }, `${last.queue} `, h('span', { class: 'hint' }, String(last.reason)));
     },
   };
-  /** @type {Column[]} */
+  /** @type {Column<BrowsedMessage>[]} */
   const columns = [
     {
       id: 'position',
@@ -387,13 +387,13 @@ function messageTable(page, state, now, { show, actions }) {
     { id: 'exchange', label: 'Exchange', hidden: true },
     { id: 'routing_key', label: 'Routing key', show: (row) => h('code', { class: 'cut' }, row.routing_key) },
     ...(state === 'leased'
-      ? /** @type {Column[]} */ ([
+      ? /** @type {Column<BrowsedMessage>[]} */ ([
           { id: 'consumer.consumer_tag', label: 'Consumer', show: (row) => consumerOf(row) },
           { id: 'leased_until', label: 'Lease expires', time: true, format: (value) => (value ? time(value) : '–') },
         ])
       : []),
-    ...(state === 'delayed' ? /** @type {Column[]} */ ([{ id: 'visible_at', label: 'Visible at', format: date }]) : []),
-    ...(state === 'dead' ? /** @type {Column[]} */ ([{ id: 'reason', label: 'Reason' }]) : []),
+    ...(state === 'delayed' ? /** @type {Column<BrowsedMessage>[]} */ ([{ id: 'visible_at', label: 'Visible at', format: date }]) : []),
+    ...(state === 'dead' ? /** @type {Column<BrowsedMessage>[]} */ ([{ id: 'reason', label: 'Reason' }]) : []),
     { id: 'expires_at', label: 'Expires', hidden: true, format: date },
     {
       id: 'acquired_count',
@@ -417,7 +417,7 @@ function messageTable(page, state, now, { show, actions }) {
     id: 'messages',
     label: 'messages',
     search: false,
-    key: (row) => `${row.position} ${row.published_at}`,
+    key: (/** @type {BrowsedMessage} */ row) => `${row.position} ${row.published_at}`,
     columns,
     actions,
   });

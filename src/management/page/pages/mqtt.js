@@ -55,7 +55,7 @@ async function remove(page, kind, rows) {
   );
 }
 
-/** @param {Page} page @param {Kind} kind @returns {import('../lib/table.js').Action[]} */
+/** @param {Page} page @param {Kind} kind @returns {import('../lib/table.js').Action<any>[]} */
 const deletion = (page, kind) =>
   page.user.can('administrator') ? [{ label: 'Delete', danger: true, run: (rows) => remove(page, kind, rows) }] : [];
 

@@ -58,7 +58,7 @@ function replicas(page, node) {
       {
         id: 'leader',
         label: 'Leader',
-        show: ({ leader }) =>
+        show: (/** @type {Group} */ { leader }) =>
           leader
             ? link(to.node(leader), leader)
             : badge('no leader', 'bad', 'These queues are unavailable until a quorum of their replicas is reachable'),

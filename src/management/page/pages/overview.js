@@ -179,7 +179,7 @@ const pinnedCharts = (page, chart) =>
           : knownQueueFields(await page.api.get(one.at, query));
         return h('div', { key }, about, countsBadge(object), chart.chart(key, one.title, seriesOf(object, one.figures)));
       } catch (error) {
-        if (/** @type {any} */ (error).status !== 404) throw error;
+        if (/** @type {import('../lib/api.js').ApiError} */ (error).status !== 404) throw error;
         return h('div', { key }, about, h('p', { class: 'hint' }, 'This object no longer exists.'));
       }
     }),
@@ -297,15 +297,15 @@ function subjectLink(subject, nodes) {
 
 /**
  * @param {Finding[]} findings
- * @param {Partial<Record<'fullest' | 'growing' | 'redelivering' | 'unavailable' | 'slow', any[]>>} watched top queues and slow consumers
+ * @param {Partial<Record<'fullest' | 'growing' | 'redelivering' | 'unavailable', QueueRow[]> & { slow: ConsumerRow[] }>} watched
  * @param {NodeRow[]} nodes
  * @param {(queue: QueueRow) => boolean} isDead
  * @param {boolean} healthy whether every check has loaded and there is no outage
  */
 function attention(findings, { fullest = [], growing = [], redelivering = [], unavailable = [], slow = [] }, nodes, isDead, healthy) {
-  /** @type {Map<string, { queue: QueueRow, reasons: string[] }>} */
+  /** @type {Map<string, { queue: QueueName & Partial<QueueRow>, reasons: string[] }>} */
   const queues = new Map();
-  /** @param {QueueRow} queue @param {string} reasons */
+  /** @param {QueueName & Partial<QueueRow>} queue @param {string} reasons */
   const add = (queue, reasons) => {
     const key = `${queue.vhost}/${queue.name}`;
     const row = queues.get(key) ?? { queue, reasons: [] };
@@ -381,7 +381,7 @@ export const nodeTable = (page) =>
     id: 'nodes',
     label: 'nodes',
     search: false,
-    key: (node) => node.name,
+    key: (/** @type {NodeRow} */ node) => node.name,
     columns: [
       { id: 'name', label: 'Name', show: (node) => link(to.node(node.name), node.name) },
       {

@@ -16,7 +16,7 @@ export default {
 };
 
 /**
- * @typedef {'configure' | 'write' | 'read'} Permission
+ * @typedef {import('../lib/access.js').Permission} Permission
  *
  * @typedef {object} Operation
  * @property {string} id
@@ -223,14 +223,14 @@ function permissions(page) {
   const list = table(page, {
     id: 'permissions',
     label: 'permissions',
-    key: (row) => JSON.stringify([row.user, row.vhost]),
+    key: (/** @type {PermissionRow} */ row) => JSON.stringify([row.user, row.vhost]),
     columns: [
       { id: 'user', label: 'User', show: (row) => link(`#/${path`users/${row.user}`}`, row.user) },
       { id: 'vhost', label: 'Virtual host', show: (row) => link(`#/${path`vhosts/${row.vhost}`}`, row.vhost) },
-      ...['configure', 'write', 'read'].map((id) => ({
+      .../** @type {Permission[]} */ (['configure', 'write', 'read']).map((id) => ({
         id,
         label: `${id[0].toUpperCase()}${id.slice(1)} regexp`,
-        show: (/** @type {any} */ row) => h('code', row[id] === '' ? '(none)' : row[id]),
+        show: (/** @type {PermissionRow} */ row) => h('code', row[id] === '' ? '(none)' : row[id]),
       })),
     ],
     empty: empty('No permissions are set.', h('p', link('#/users', 'Choose a user to set permissions'))),

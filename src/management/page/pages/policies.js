@@ -390,7 +390,7 @@ function list(page) {
       columns: [
         { id: 'vhost', label: 'Virtual host', hidden: page.vhosts.length < 2 || page.vhost !== '' },
         { id: 'name', label: 'Name', show: ({ vhost, name }) => link(`#/${path`${scope}/${vhost}/${name}`}`, name) },
-        { id: 'pattern', label: 'Pattern', show: (policy) => h('code', policy.pattern) },
+        { id: 'pattern', label: 'Pattern', show: (/** @type {PolicyRow} */ policy) => h('code', policy.pattern) },
         { id: 'apply-to', label: 'Apply to', value: (policy) => applyToEntry(policy['apply-to'])[1] },
         {
           id: 'definition',

@@ -388,7 +388,7 @@ const consumerTable = (page) =>
     id: 'consumers',
     label: 'consumers',
     search: false,
-    key: (one) => `${one.channel_details?.name} ${one.consumer_tag}`,
+    key: (/** @type {ConsumerRow} */ one) => `${one.channel_details?.name} ${one.consumer_tag}`,
     columns: [
       {
         id: 'channel_details.name',
@@ -412,7 +412,7 @@ const consumerTable = (page) =>
 
 /** @param {Page} page @param {string} at */
 function getMessagesPanel(page, at) {
-  /** @type {any[] | null} */
+  /** @type {MessageRow[] | null} */
   let fetched = null;
   const getForm = form({
     id: 'get',

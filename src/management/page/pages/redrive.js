@@ -54,7 +54,7 @@ function redrive(page) {
       source,
       reasons: [...reasons].join(', '),
       messages,
-      exists: exists.some((/** @type {any} */ one) => one.name === source),
+      exists: exists.some((/** @type {QueueRow} */ one) => one.name === source),
     }));
   }
 
@@ -62,7 +62,7 @@ function redrive(page) {
     id: 'homes',
     label: 'queues',
     search: false,
-    key: (row) => row.source,
+    key: (/** @type {SourceQueue} */ row) => row.source,
     columns: [
       {
         id: 'home',

@@ -37,7 +37,7 @@ function replay(page) {
   const { vhost, name } = page.params;
   const transfer = trackTransfer(page, vhost, `replay ${name}`);
 
-  /** Returns the number of messages that would be replayed, as text. @param {Record<string, any>} filters */
+  /** Returns the number of messages that would be replayed, as text. @param {import('../lib/api.js').Query} filters */
   async function countMatches(filters) {
     const startedAt = Date.now();
     for (let [skip, sum] = [0, 0]; ;) {

@@ -26,7 +26,7 @@ const describeRewound = (rewound) => [
 /** @param {import('../lib/page.js').Page} page */
 function rewind(page) {
   const { vhost, name } = page.params;
-  /** @param {Record<string, any>} request @returns {Promise<Rewound>} */
+  /** @param {Record<string, unknown>} request @returns {Promise<Rewound>} */
   const postRewind = (request) => page.api.post(path`leveret/queues/${vhost}/${name}/rewind`, request);
   /** The requested time, and the result of its dry run. @type {{ to: string, dryRun: Rewound } | null} */
   let preview = null;

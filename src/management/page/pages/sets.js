@@ -76,7 +76,7 @@ function list(page) {
     id: 'sets',
     label: 'broker sets',
     search: false,
-    key: (set) => String(set.id),
+    key: (/** @type {SetStatus} */ set) => String(set.id),
     columns: [
       { id: 'id', label: 'Set', show: (set) => (set.id === 0 ? 'Topology' : set.name) },
       {
@@ -164,7 +164,7 @@ function schedulingSections(page) {
   const decisions = table(page, {
     id: 'decisions',
     label: 'decisions',
-    key: (decision) => String(decision.time),
+    key: (/** @type {Decision} */ decision) => String(decision.time),
     columns: [
       { id: 'time', label: 'Time', format: date },
       { id: 'text', label: 'Decision', fixed: false },
@@ -176,7 +176,7 @@ function schedulingSections(page) {
     label: 'pinned queues',
     columns: [
       { id: 'vhost', label: 'Virtual host' },
-      { id: 'name', label: 'Name', show: (queue) => link(to.queue(queue.vhost, queue.name), queue.name) },
+      { id: 'name', label: 'Name', show: (/** @type {PinnedQueue} */ queue) => link(to.queue(queue.vhost, queue.name), queue.name) },
       { id: 'sets', label: 'Broker sets', value: (queue) => queue.sets.join(', ') },
     ],
   });

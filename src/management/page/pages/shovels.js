@@ -86,7 +86,7 @@ function status(page) {
       {
         id: 'name',
         label: 'Name',
-        show: (row) => (row.type === 'dynamic' && may ? link(address(row.vhost, row.name), row.name) : row.name),
+        show: (/** @type {ShovelRow} */ row) => (row.type === 'dynamic' && may ? link(address(row.vhost, row.name), row.name) : row.name),
       },
       { id: 'node', label: 'Node', hidden: true },
       { id: 'state', label: 'State', show: (row) => [stateOf(row), problem(row)] },
@@ -126,7 +126,7 @@ function status(page) {
   };
 }
 
-/** Converts an API value or the result of `describeEndpoint` to text. @param {any} value @returns {string} */
+/** Converts an API value or the result of `describeEndpoint` to text. @param {unknown} value @returns {string} */
 const text = (value) =>
   typeof value === 'string' ? value : Array.isArray(value) ? value.map(text).join('') : value ? JSON.stringify(value) : '';
 

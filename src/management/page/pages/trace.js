@@ -61,7 +61,7 @@ function trace(page) {
   /** The nodes that the last search could not reach. Each node stores its own events. @type {string[]} */
   let unreachable = [];
 
-  /** @param {Record<string, any>} query */
+  /** @param {Record<string, unknown>} query */
   const address = (query) => {
     const set = Object.entries(query).filter(([, value]) => value !== undefined && value !== '');
     return `#/trace${set.length > 0 ? `?${new URLSearchParams(set.map(([key, value]) => [key, String(value)]))}` : ''}`;
@@ -227,7 +227,7 @@ const queueLinks = (vhost, queues) => queues.map((queue, at) => [at > 0 && ', ',
 /** @param {number} ms */
 const step = (ms) => (ms < 1000 || ms >= 60_000 ? age(ms) : `${(ms / 1000).toFixed(1)} s`);
 
-/** Returns the tone and description of an event. @param {string} vhost @param {TraceEvent} event @returns {[string, Child]} */
+/** Describes an event. @param {string} vhost @param {TraceEvent} event @returns {[import('../lib/components.js').Tone, Child]} */
 function describeEvent(vhost, event) {
   const { queue = '', queues = [], exchange = '', routing_key: key = '', reason, consumer_tag: tag, leased_until: until } = event;
   const queueLink = queue && link(to.queue(vhost, queue), queue);
@@ -237,7 +237,7 @@ function describeEvent(vhost, event) {
     h('code', key),
     queues.length > 0 ? [', routed to ', queueLinks(vhost, queues)] : ', not routed to any queue',
   ];
-  /** @type {Record<string, [string, Child]>} */
+  /** @type {Record<string, ReturnType<typeof describeEvent>>} */
   const texts = {
     published: [queues.length > 0 ? '' : 'bad', [h('strong', 'Published'), ' to ', route]],
     returned: ['bad', [h('strong', 'Returned'), ` to its publisher: ${reason}`]],
@@ -270,10 +270,10 @@ const eventTable = (page, vhost, address) =>
   table(page, {
     id: 'events',
     label: 'events',
-    key: (row) => `${row.time} ${row.uid} ${row.event} ${row.queue} ${row.lease} ${row.node}`,
+    key: (/** @type {TraceEvent} */ row) => `${row.time} ${row.uid} ${row.event} ${row.queue} ${row.lease} ${row.node}`,
     columns: [
       { id: 'time', label: 'Time', time: true, show: (row) => h('span', { title: date(row.time) }, clock.format(row.time)) },
-      { id: 'event', label: 'Event', show: (row) => badge(row.event, /** @type {any} */ (describeEvent(vhost, row)[0])) },
+      { id: 'event', label: 'Event', show: (row) => badge(row.event, describeEvent(vhost, row)[0]) },
       {
         id: 'queue',
         label: 'Queue',

@@ -49,7 +49,7 @@ function list(page) {
   const users = table(page, {
     id: 'users',
     label: 'users',
-    key: (user) => user.name,
+    key: (/** @type {UserRow} */ user) => user.name,
     columns: [
       { id: 'name', label: 'Name', show: (user) => link(address(user.name), user.name) },
       { id: 'tags', label: 'Tags', value: (user) => tagsOf(user).join(', '), show: tagBadges },

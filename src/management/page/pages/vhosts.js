@@ -80,7 +80,7 @@ function list(page) {
     label: 'virtual hosts',
     path: () => 'vhosts',
     prepare: (vhost) => knownTotals(vhost, outage),
-    key: (vhost) => vhost.name,
+    key: (/** @type {VhostRow} */ vhost) => vhost.name,
     columns: [
       { id: 'name', label: 'Name', show: (vhost) => link(address(vhost.name), vhost.name) },
       {
