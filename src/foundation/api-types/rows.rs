@@ -544,3 +544,21 @@ pub struct PolicyRow {
     pub definition: Value,
     pub priority: i64,
 }
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+#[serde(default)]
+pub struct ParameterRow {
+    pub component: String,
+    pub vhost: String,
+    pub name: String,
+    pub value: Value,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
+#[serde(default)]
+pub struct GlobalParameterRow {
+    pub name: String,
+    pub value: Value,
+}

@@ -65,7 +65,7 @@ fn web_ui_has_the_current_types() {
     visit! {
         rows::{QueueRow, ConnectionRow, ChannelRow, NodeRow, ExchangeRow, BindingRow, VhostRow},
         rows::{QueueReplicas, QueueCounts, QueueStatistics, QueueConsumerTags, QueueDetails, NodeProcess},
-        rows::{UserRow, PermissionRow, TopicPermissionRow, PolicyRow, FederationLinkRow},
+        rows::{UserRow, PermissionRow, TopicPermissionRow, PolicyRow, ParameterRow, GlobalParameterRow, FederationLinkRow},
         balance::{BalanceReport}, configuration::{ConfigurationRow}, doctor::{DoctorReport},
         keys::{AccessKeyRow, CreatedAccessKey}, sets::{SetStatus}, shovels::{ShovelRow, RunningShovel, EndedShovel},
         messages::{MessagePage, MessageRow}, overview::{Overview}, trace::{TracePage}

@@ -1,7 +1,7 @@
 //! Commands for policies, operator policies, parameters, the cluster name and feature flags.
 
 use leveret_api_types::overview::FeatureFlag;
-use leveret_api_types::rows::{ExchangeRow, PolicyRow, QueueRow};
+use leveret_api_types::rows::{ExchangeRow, GlobalParameterRow, ParameterRow, PolicyRow, QueueRow};
 use serde_json::{Value, json};
 
 use super::accounts::check_vhost;
@@ -203,12 +203,13 @@ const POLICY_COLUMNS: [&str; 6] = [
     "priority",
 ];
 
-/// Converts the field `key` of each row to JSON text, as RabbitMQ prints it.
-fn as_text(mut rows: Vec<Value>, key: &str) -> Vec<Value> {
-    for row in &mut rows {
-        row[key] = Value::from(row[key].to_string());
-    }
-    rows
+/// Lists policies. As in RabbitMQ, a definition is printed as JSON text.
+fn policy_table(policies: Vec<PolicyRow>) -> CommandOutput {
+    let rows = policies.into_iter().map(|mut policy| {
+        policy.definition = policy.definition.to_string().into();
+        json!(policy)
+    });
+    CommandOutput::rows(&POLICY_COLUMNS, rows)
 }
 
 fn list(call: &Invocation, kind: &PolicyKind) -> Result<CommandOutput, CommandFailure> {
@@ -218,8 +219,7 @@ fn list(call: &Invocation, kind: &PolicyKind) -> Result<CommandOutput, CommandFa
         kind.plural_title
     ));
     check_vhost(call, vhost)?;
-    let rows = as_text(call.list(&api_path(&[kind.path, vhost]))?, "definition");
-    Ok(CommandOutput::rows(&POLICY_COLUMNS, rows))
+    Ok(policy_table(call.get_as(&api_path(&[kind.path, vhost]))?))
 }
 
 fn list_policies_that_match(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -241,8 +241,7 @@ fn list_policies_that_match(call: &Invocation) -> Result<CommandOutput, CommandF
     };
     let mut rows: Vec<PolicyRow> = call.get_as(&api_path(&["policies", vhost]))?;
     rows.retain(|policy| applied.as_ref() == Some(&policy.name));
-    let matching = as_text(rows.iter().map(|row| json!(row)).collect(), "definition");
-    Ok(CommandOutput::rows(&POLICY_COLUMNS, matching))
+    Ok(policy_table(rows))
 }
 
 fn set_parameter(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
@@ -272,8 +271,11 @@ fn list_parameters(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         "Listing runtime parameters for vhost \"{vhost}\" ..."
     ));
     check_vhost(call, vhost)?;
-    let mut rows = as_text(call.list("/api/parameters")?, "value");
-    rows.retain(|row| row["vhost"] == vhost);
+    let mut rows: Vec<ParameterRow> = call.get_as("/api/parameters")?;
+    rows.retain(|row| row.vhost == vhost);
+    let rows = rows.iter().map(
+        |row| json!({"component": row.component, "name": row.name, "value": row.value.to_string()}),
+    );
     Ok(CommandOutput::rows(&["component", "name", "value"], rows))
 }
 
@@ -295,7 +297,10 @@ fn clear_global_parameter(call: &Invocation) -> Result<CommandOutput, CommandFai
 
 fn list_global_parameters(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Listing global runtime parameters ...");
-    let rows = as_text(call.list("/api/global-parameters")?, "value");
+    let rows: Vec<GlobalParameterRow> = call.get_as("/api/global-parameters")?;
+    let rows = rows
+        .iter()
+        .map(|row| json!({"name": row.name, "value": row.value.to_string()}));
     Ok(CommandOutput::rows(&["name", "value"], rows))
 }
 

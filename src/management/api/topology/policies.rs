@@ -12,7 +12,7 @@ use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::json as values;
 use crate::api::web::request::JsonBody;
 use crate::api::{ApiResponse, Context, HandlerResult, put_response};
-use leveret_api_types::rows::PolicyRow;
+use leveret_api_types::rows::{GlobalParameterRow, ParameterRow, PolicyRow};
 use leveret_base::text::mask_uri;
 use leveret_control::PolicyService;
 use leveret_core::deadline::allow_wait;
@@ -164,7 +164,11 @@ pub async fn write(context: &Context, vhost: &str, name: &str) -> HandlerResult 
     }
     let body = context.request.object()?;
     let policy = parse_policy(vhost, name, &body)?;
-    put_policy(context, scope, policy).await?;
+    let warnings = context.read_topology(|topology| no_effect::policy_warnings(topology, &policy));
+    let set = SettingsCommand::PutPolicy { scope, policy };
+    let stored = context.change_settings(set).await;
+    stored.map_err(as_validation_error)?;
+    context.warn(warnings);
     await_in_effect(context).await;
     put_response(existed)
 }
@@ -182,87 +186,57 @@ pub async fn await_in_effect(context: &Context) {
     context.warn(late.into_iter().map(warning));
 }
 
-/// Stores a policy, and warns about its keys that have no effect.
-async fn put_policy(context: &Context, scope: PolicyScope, policy: Policy) -> Result<(), ApiError> {
-    let warnings = context.read_topology(|topology| no_effect::policy_warnings(topology, &policy));
-    let set = SettingsCommand::PutPolicy { scope, policy };
-    context
-        .change_settings(set)
-        .await
-        .map_err(as_validation_error)?;
-    context.warn(warnings);
-    Ok(())
-}
-
-/// Stores a parameter, and warns about its parts that have no effect.
-async fn put_parameter(
-    context: &Context,
-    component: &str,
-    vhost: &str,
-    name: &str,
-    value: &Value,
-) -> Result<(), ApiError> {
-    for command in parameter_commands(component, vhost, name, value)? {
-        context.change_settings(command).await?;
-    }
-    let warnings = context.read_topology(|topology| {
-        no_effect::parameter_warnings(topology, component, vhost, name, value)
-    });
-    context.warn(warnings);
-    Ok(())
-}
-
-/// Renders all runtime parameters, including virtual host limits.
-pub fn parameter_rows(topology: &Topology) -> Vec<Value> {
+/// Returns all runtime parameters, including virtual host limits.
+fn all_parameters(topology: &Topology) -> Vec<ParameterRow> {
+    let row = |component: &str, vhost: &str, name: &str, value: Value| ParameterRow {
+        component: component.to_owned(),
+        vhost: vhost.to_owned(),
+        name: name.to_owned(),
+        value,
+    };
     let stored = topology
         .parameter_table()
         .parameters()
         .filter(|((component, ..), _)| !component.starts_with(MIGRATION))
         .map(|((component, vhost, name), value)| {
-            json!({
-                "component": component,
-                "vhost": vhost,
-                "name": name,
-                "value": values::from_amqp(value),
-            })
+            row(component, vhost, name, values::from_amqp(value))
         });
     let limited = limits::limited_vhosts(topology).into_iter();
-    let limits = limited.map(|(vhost, value)| {
-        json!({"component": "vhost-limits", "vhost": vhost, "name": "limits", "value": value})
-    });
+    let limits = limited.map(|(vhost, value)| row("vhost-limits", &vhost, "limits", value.into()));
     stored.chain(limits).collect()
 }
 
+/// Renders all runtime parameters, for definitions.
+pub fn parameter_rows(topology: &Topology) -> Vec<Value> {
+    Vec::from_iter(all_parameters(topology).iter().map(|row| json!(row)))
+}
+
 /// Returns the parameters that match the component, virtual host and name in the path, as far as the path specifies them.
-fn matching_parameters(context: &Context) -> Vec<Value> {
+fn matching_parameters(context: &Context) -> Vec<ParameterRow> {
     let path = context.path();
-    let mut rows = context.read_topology(parameter_rows);
-    let keys = ["component", "vhost", "name"];
+    let mut rows = context.read_topology(all_parameters);
     rows.retain(|row| {
-        let mut pairs = keys.iter().zip(path.iter().skip(1));
-        pairs.all(|(key, wanted)| row[*key] == **wanted)
-            && row["vhost"]
-                .as_str()
-                .is_some_and(|vhost| context.can_see_objects_in(vhost))
+        let key = [row.component.as_str(), &row.vhost, &row.name];
+        let mut pairs = key.iter().zip(path.iter().skip(1));
+        pairs.all(|(own, wanted)| own == wanted) && context.can_see_objects_in(&row.vhost)
     });
     if !context.caller.is_administrator() {
-        // Only administrators can set these parameters, so only they need the complete value.
-        let subscriptions = rows
-            .iter_mut()
-            .filter(|row| row["component"] == SUBSCRIPTIONS);
-        subscriptions.for_each(redact_endpoint);
-        rows.iter_mut()
-            .for_each(|row| hide_passwords(context, &mut row["value"]));
+        for row in &mut rows {
+            // Only administrators can set subscriptions, so only they need the complete value.
+            if row.component == SUBSCRIPTIONS {
+                redact_endpoint(row);
+            }
+            hide_passwords(context, &mut row.value);
+        }
     }
     rows
 }
 
 /// Hides the credentials in the endpoint of a subscription's parameter.
-fn redact_endpoint(row: &mut Value) {
-    let name = row["name"].as_str().unwrap_or_default();
-    let value = values::to_amqp(&row["value"]).ok();
-    let subscription = value.and_then(|value| Subscription::read(name, &value).ok());
-    if let Some(endpoint) = row["value"].get_mut("endpoint") {
+fn redact_endpoint(row: &mut ParameterRow) {
+    let value = values::to_amqp(&row.value).ok();
+    let subscription = value.and_then(|value| Subscription::read(&row.name, &value).ok());
+    if let Some(endpoint) = row.value.get_mut("endpoint") {
         *endpoint = json!(subscription.map(|subscription| subscription.redacted_endpoint()));
     }
 }
@@ -270,18 +244,15 @@ fn redact_endpoint(row: &mut Value) {
 /// Lists parameters. The passwords of upstreams are masked; a single parameter and the definitions have them.
 pub async fn parameters(context: &Context) -> HandlerResult {
     let mut rows = matching_parameters(context);
-    for row in rows.iter_mut().filter(|row| row["component"] == UPSTREAMS) {
-        uris_of(&mut row["value"]).for_each(|uri| *uri = mask_uri(uri));
+    for row in rows.iter_mut().filter(|row| row.component == UPSTREAMS) {
+        uris_of(&mut row.value).for_each(|uri| *uri = mask_uri(uri));
     }
-    context.list_response(rows)
+    context.list_response(rows.iter().map(|row| json!(row)).collect())
 }
 
 pub async fn parameter(context: &Context) -> HandlerResult {
-    context.object_response(
-        matching_parameters(context)
-            .pop()
-            .ok_or_else(ApiError::not_found)?,
-    )
+    let row = matching_parameters(context).pop();
+    context.object_response(json!(row.ok_or_else(ApiError::not_found)?))
 }
 
 /// Validates a parameter and builds the commands that set it.
@@ -337,10 +308,9 @@ fn authorize_parameter_change(
         // Only the SNS and CMQ APIs check the queue permissions that these parameters require.
         return Err(ApiError::not_authorised("Not administrator user"));
     }
-    let rows = context.read_topology(parameter_rows);
-    let mut rows = rows.iter();
-    Ok(rows
-        .any(|row| row["component"] == component && row["vhost"] == vhost && row["name"] == name))
+    let is_named =
+        |row: &ParameterRow| row.component == component && row.vhost == vhost && row.name == name;
+    Ok(context.read_topology(all_parameters).iter().any(is_named))
 }
 
 pub async fn delete_parameter(
@@ -389,34 +359,42 @@ pub async fn write_parameter(
         ));
     }
     check_local_access(context, component, vhost, name, &value)?;
-    put_parameter(context, component, vhost, name, &value).await?;
+    for command in parameter_commands(component, vhost, name, &value)? {
+        context.change_settings(command).await?;
+    }
+    context.warn(context.read_topology(|topology| {
+        no_effect::parameter_warnings(topology, component, vhost, name, &value)
+    }));
     put_response(existed)
 }
 
-/// Renders all global parameters. The cluster ID is always this cluster's own, even if another was imported.
-pub fn global_rows(topology: &Topology, cluster_id: &str) -> Vec<Value> {
+/// Returns all global parameters, by name. The cluster ID is always this cluster's own, even if another was imported.
+fn all_globals(topology: &Topology, cluster_id: &str) -> Vec<GlobalParameterRow> {
     let globals = topology.parameter_table().globals();
     let stored = globals.filter(|(name, _)| {
         ![CLUSTER_ID, IMPORTED_HASH].contains(name) && !name.starts_with(MIGRATION)
     });
     let stored = stored.map(|(name, value)| (name.to_owned(), values::from_amqp(value)));
     let id = (CLUSTER_ID.to_owned(), json!(cluster_id));
-    let rows: BTreeMap<String, Value> = stored.chain([id]).collect();
-    let rows = rows.into_iter();
-    rows.map(|(name, value)| json!({"name": name, "value": value}))
-        .collect()
+    let sorted = BTreeMap::from_iter(stored.chain([id])).into_iter();
+    Vec::from_iter(sorted.map(|(name, value)| GlobalParameterRow { name, value }))
+}
+
+/// Renders all global parameters, for lists and definitions.
+pub fn global_rows(topology: &Topology, cluster_id: &str) -> Vec<Value> {
+    let rows = all_globals(topology, cluster_id);
+    rows.iter().map(|row| json!(row)).collect()
 }
 
 pub async fn globals(context: &Context) -> HandlerResult {
-    context.list_response(
-        context.read_topology(|topology| global_rows(topology, &context.api.names.cluster_id)),
-    )
+    let id = &context.api.names.cluster_id;
+    context.list_response(context.read_topology(|topology| global_rows(topology, id)))
 }
 
 fn find_global(context: &Context, name: &str) -> Option<Value> {
-    let rows =
-        context.read_topology(|topology| global_rows(topology, &context.api.names.cluster_id));
-    rows.into_iter().find(|row| row["name"] == *name)
+    let id = &context.api.names.cluster_id;
+    let rows = context.read_topology(|topology| all_globals(topology, id));
+    Some(json!(rows.iter().find(|row| row.name == name)?))
 }
 
 pub async fn global(context: &Context, name: &str) -> HandlerResult {
