@@ -260,10 +260,9 @@ fn set_user_tags(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 
 fn list_users(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Listing users ...");
-    let mut users = call.list(&api_path(&["users"]))?;
-    for user in &mut users {
-        user["user"] = user["name"].clone();
-    }
+    let users: Vec<UserRow> = call.get_as("/api/users")?;
+    let row = |user: UserRow| json!({"user": user.name, "tags": user.tags});
+    let users = users.into_iter().map(row);
     Ok(CommandOutput::rows(&["user", "tags"], users))
 }
 

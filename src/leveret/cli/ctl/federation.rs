@@ -4,6 +4,7 @@ use leveret_api_types::rows::FederationLinkRow;
 
 use super::call::Invocation;
 use super::client::api_path;
+use super::listing::derive_columns;
 use super::output::{CommandFailure, CommandOutput};
 use super::spec::{BOTH, CTL, CommandSpec, spec};
 
@@ -52,10 +53,9 @@ fn federation_status(call: &Invocation) -> Result<CommandOutput, CommandFailure>
         false => ("federation links", "/api/federation-links"),
     };
     call.banner(format!("Listing {which} on node {}...", call.node()));
-    let mut rows = call.list(path)?;
-    for row in &mut rows {
-        row["last_changed"] = row["timestamp"].clone();
-    }
+    let rows = derive_columns(call, path, |link: FederationLinkRow, row| {
+        row["last_changed"] = link.timestamp.into();
+    })?;
     Ok(CommandOutput::rows(&COLUMNS, rows))
 }
 

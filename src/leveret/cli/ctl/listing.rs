@@ -1,6 +1,8 @@
 //! Commands that list queues, exchanges, bindings, connections, channels and consumers, with selectable columns.
 
-use leveret_api_types::rows::{BindingRow, ChannelRow, ConnectionRow, ConsumerRow, NodeRow};
+use leveret_api_types::rows::{
+    BindingRow, ChannelRow, ConnectionRow, ConsumerRow, NodeRow, QueueRow,
+};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -156,7 +158,11 @@ pub fn running_nodes(call: &Invocation) -> Result<Vec<String>, CommandFailure> {
     Ok(running.map(|node| node.name).collect())
 }
 
-fn queue_rows(call: &Invocation, wanted: &[&str]) -> Result<Vec<Value>, CommandFailure> {
+fn queue_rows(
+    call: &Invocation,
+    wanted: &[&str],
+    is_listed: impl Fn(&QueueRow) -> bool,
+) -> Result<Vec<Value>, CommandFailure> {
     let without_stats = wanted.iter().all(|name| QUEUE_COLUMNS.contains(name));
     let query = match without_stats {
         _ if wanted.contains(&"messages_delayed") || wanted.contains(&"messages_dlx") => {
@@ -165,43 +171,36 @@ fn queue_rows(call: &Invocation, wanted: &[&str]) -> Result<Vec<Value>, CommandF
         true => "?disable_stats=true&enable_queue_totals=true",
         false => "",
     };
-    let mut rows = call.list(&(api_path(&["queues", call.vhost()]) + query))?;
-    for row in &mut rows {
-        let leader_node = row["leader"].as_str().or(row["node"].as_str());
-        row["pid"] = json!(format!("<{}.0.0.0>", leader_node.unwrap_or_default()));
+    let mut rows = Vec::new();
+    for mut row in call.list(&(api_path(&["queues", call.vhost()]) + query))? {
+        let queue: QueueRow = decode_body(&row)?;
+        if !is_listed(&queue) {
+            continue;
+        }
+        let leader = queue.replicas.and_then(|replicas| replicas.leader);
+        row["pid"] = format!("<{}.0.0.0>", leader.unwrap_or(queue.node)).into();
         // RabbitMQ reports these for every queue type.
         for name in ["disk_reads", "disk_writes", "segments"] {
             row[name] = json!(0);
         }
         // The API's zeros for a queue that is down are placeholders.
-        if row["state"] == "down"
+        if queue.state == "down"
             && let Some(fields) = row.as_object_mut()
         {
             fields.retain(|name, _| !name.starts_with("message") && !name.starts_with("consumer"));
         }
+        rows.push(row);
     }
     Ok(rows)
 }
 
 fn queues(call: &Invocation, wanted: &[&str]) -> Result<Vec<Value>, CommandFailure> {
-    let mut rows = queue_rows(call, wanted)?;
-    let is_down = |row: &Value| row["state"] == "down";
-    if call.is_set("offline") && !call.is_set("online") {
-        rows.retain(is_down);
-    } else if call.is_set("online") && !call.is_set("offline") {
-        rows.retain(|row| !is_down(row));
-    }
-    if call.is_set("local") {
-        let local_node = call.about()?.node.as_str();
-        rows.retain(|row| row["node"] == local_node);
-    }
-    Ok(rows)
-}
-
-fn unresponsive_queues(call: &Invocation, wanted: &[&str]) -> Result<Vec<Value>, CommandFailure> {
-    let mut rows = queue_rows(call, wanted)?;
-    rows.retain(|row| row["state"] == "down");
-    Ok(rows)
+    let (offline, online) = (call.is_set("offline"), call.is_set("online"));
+    let local = call.is_set("local").then(|| call.about()).transpose()?;
+    queue_rows(call, wanted, |queue| {
+        (offline == online || offline == (queue.state == "down"))
+            && local.is_none_or(|local| local.node == queue.node)
+    })
 }
 
 /// Fetches a list, and lets `add` derive further columns from each row. The rows stay JSON, because the user selects columns by name.
@@ -244,38 +243,28 @@ pub fn pid(node: &str, name: &str, channel: u16) -> Value {
     ))
 }
 
-/// All connections, each with its pid.
-fn connections(call: &Invocation) -> Result<Vec<Value>, CommandFailure> {
-    derive_columns(call, "/api/connections", |one: ConnectionRow, row| {
-        row["pid"] = pid(&one.node, &one.name, 0);
-    })
-}
-
 /// Returns the connections whose protocol begins with one of `protocols`.
 fn connections_of(call: &Invocation, protocols: &[&str]) -> Result<Vec<Value>, CommandFailure> {
-    let mut rows = connections(call)?;
-    rows.retain(|row| {
-        row["protocol"]
-            .as_str()
-            .is_some_and(|own| protocols.iter().any(|name| own.starts_with(name)))
-    });
-    for row in &mut rows {
-        row["conn_name"] = row["name"].clone();
-        row["connection_state"] = row["state"].clone();
-        (row["auth_login"], row["peer_addr"]) = (row["user"].clone(), row["peer_host"].clone());
+    let mut rows = Vec::new();
+    for mut row in call.list("/api/connections")? {
+        let one: ConnectionRow = decode_body(&row)?;
+        if !protocols.iter().any(|name| one.protocol.starts_with(name)) {
+            continue;
+        }
+        row["pid"] = pid(&one.node, &one.name, 0);
+        row["conn_name"] = one.name.into();
+        row["connection_state"] = one.state.into();
+        (row["auth_login"], row["peer_addr"]) = (one.user.into(), one.peer_host.into());
         for name in [
             "session_id",
             "implicit_connect",
             "clean_sess",
             "user_property",
         ] {
-            row[name] = row["client_properties"][name].clone();
+            row[name] = one.client_properties[name].clone();
         }
-        row["version"] = json!(
-            row["protocol"]
-                .as_str()
-                .and_then(|name| name.rsplit(' ').next())
-        );
+        row["version"] = json!(one.protocol.rsplit(' ').next());
+        rows.push(row);
     }
     Ok(rows)
 }
@@ -397,7 +386,7 @@ const LISTS: [ListCommand; 10] = [
         title: "Listing unresponsive queues for vhost {} ...",
         known: &[&QUEUE_COLUMNS],
         default_columns: &["name"],
-        rows: unresponsive_queues,
+        rows: |call, wanted| queue_rows(call, wanted, |queue| queue.state == "down"),
     },
     ListCommand {
         command: "list_exchanges",

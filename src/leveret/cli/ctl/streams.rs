@@ -263,7 +263,8 @@ fn list_groups(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     for ([stream, reference], consumers) in groups(call)? {
         let path = api_path(&["queues", call.vhost(), &stream, "bindings"]);
         let bindings: Vec<BindingRow> = call.get_as(&path)?;
-        let super_stream = &consumers[0]["properties"]["super-stream"];
+        let first: StreamMember = decode_body(&consumers[0])?;
+        let super_stream = &first.properties["super-stream"];
         let binding = bindings.iter().find(|row| *super_stream == row.source);
         let index = binding
             .and_then(|binding| binding.arguments["x-stream-partition-order"].as_i64())
