@@ -1,4 +1,4 @@
-//! The responses of `GET /api/overview` and `/api/feature-flags`. A field without a comment has RabbitMQ's meaning.
+//! The overview, feature flags and deprecated features. A field without a comment has RabbitMQ's meaning.
 //!
 //! The optional fields are absent with `disable_stats`. Serialize the overview through a [`Value`], which sorts the keys.
 
@@ -100,5 +100,16 @@ pub struct FeatureFlag {
     pub require_level: String,
     pub experiment_level: String,
     pub callbacks: Vec<String>,
+    pub provided_by: String,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DeprecatedFeature {
+    pub name: String,
+    pub desc: String,
+    pub doc_url: String,
+    pub state: String,
+    pub deprecation_phase: String,
     pub provided_by: String,
 }

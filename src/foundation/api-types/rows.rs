@@ -562,3 +562,14 @@ pub struct GlobalParameterRow {
     pub name: String,
     pub value: Value,
 }
+
+/// The limits of a virtual host or of a user.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LimitRow {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vhost: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    pub value: Value,
+}

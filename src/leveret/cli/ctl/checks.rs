@@ -1,6 +1,7 @@
 //! Health check commands. They exit with 0 or 69, and print the texts that existing probes match.
 
 use leveret_api_types::control::Phase;
+use leveret_api_types::overview::DeprecatedFeature;
 use leveret_api_types::rows::PolicyRow;
 use serde_json::json;
 
@@ -273,13 +274,13 @@ fn check_certificate_expiration(call: &Invocation) -> Result<CommandOutput, Comm
 
 fn check_deprecated(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Checking if any deprecated features are used ...");
-    let used = call.list("/api/deprecated-features/used")?;
+    let used: Vec<DeprecatedFeature> = call.get_as("/api/deprecated-features/used")?;
     if used.is_empty() {
         let text = "Cluster reported no deprecated features in use".to_owned();
         let value = json!({"result": "ok", "deprecated_features": used});
         return Ok(CommandOutput::TextAndJson(text, value));
     }
-    let names = used.iter().filter_map(|row| row["name"].as_str());
+    let names = used.iter().map(|feature| feature.name.as_str());
     let names = names.collect::<Vec<_>>().join("\n");
     let text = format!("Cluster reported the following deprecated features in use:\n{names}");
     let value = json!({"result": "error", "deprecated_features": used});

@@ -1,5 +1,6 @@
 //! Commands for vhost and user limits.
 
+use leveret_api_types::rows::LimitRow;
 use serde_json::{Value, json};
 
 use super::accounts::{check_user, check_vhost};
@@ -119,15 +120,16 @@ fn list(
     let path = format!("/api/{kind}-limits");
     if call.is_set("global") {
         call.banner(format!("Listing limits for all {kind}s ..."));
-        let row = |row: &Value| json!({kind: row[kind], "limits": row["value"].to_string()});
-        let rows: Vec<Value> = call.list(&path)?.iter().map(row).collect();
+        let row = |row: LimitRow| json!({"vhost": row.vhost, "user": row.user, "limits": row.value.to_string()});
+        let rows = call.get_as::<Vec<LimitRow>>(&path)?.into_iter().map(row);
         return Ok(CommandOutput::rows(&[kind, "limits"], rows));
     }
     call.banner(format!("Listing limits for {kind} \"{name}\" ..."));
     (owner.check)(call, name)?;
-    let rows = call.list(&path)?;
-    Ok(match rows.iter().find(|row| row[kind] == name) {
-        Some(row) => CommandOutput::TextAndJson(row["value"].to_string(), row["value"].clone()),
+    let rows: Vec<LimitRow> = call.get_as(&path)?;
+    let is_own = |row: &LimitRow| row.vhost.as_deref().or(row.user.as_deref()) == Some(name);
+    Ok(match rows.into_iter().find(is_own) {
+        Some(row) => CommandOutput::TextAndJson(row.value.to_string(), row.value),
         // RabbitMQ prints an empty line here, or an empty list as JSON.
         None if kind == "vhost" => CommandOutput::TextAndJson(String::new(), json!([])),
         None => CommandOutput::TextAndJson("{}".to_owned(), json!({})),
