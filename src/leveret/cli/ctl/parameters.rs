@@ -273,9 +273,8 @@ fn list_parameters(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     check_vhost(call, vhost)?;
     let mut rows: Vec<ParameterRow> = call.get_as("/api/parameters")?;
     rows.retain(|row| row.vhost == vhost);
-    let rows = rows.iter().map(
-        |row| json!({"component": row.component, "name": row.name, "value": row.value.to_string()}),
-    );
+    let row = |row: ParameterRow| json!({"component": row.component, "name": row.name, "value": row.value.to_string()});
+    let rows = rows.into_iter().map(row);
     Ok(CommandOutput::rows(&["component", "name", "value"], rows))
 }
 
@@ -298,9 +297,8 @@ fn clear_global_parameter(call: &Invocation) -> Result<CommandOutput, CommandFai
 fn list_global_parameters(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     call.banner("Listing global runtime parameters ...");
     let rows: Vec<GlobalParameterRow> = call.get_as("/api/global-parameters")?;
-    let rows = rows
-        .iter()
-        .map(|row| json!({"name": row.name, "value": row.value.to_string()}));
+    let row = |row: GlobalParameterRow| json!({"name": row.name, "value": row.value.to_string()});
+    let rows = rows.into_iter().map(row);
     Ok(CommandOutput::rows(&["name", "value"], rows))
 }
 
