@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::api::web::error::ApiError;
 use crate::api::web::request::ApiRequest;
@@ -257,16 +257,7 @@ pub fn set_samples(details: &mut Value, points: &[(u64, u64)]) {
 /// Adds another node's statistics to `sum`. Numbers are added, objects are merged by key, and samples by timestamp.
 pub fn add(sum: &mut Value, other: &Value) {
     match (sum, other) {
-        (Value::Object(sum), Value::Object(other)) => {
-            for (key, value) in other {
-                match sum.get_mut(key) {
-                    Some(existing) => add(existing, value),
-                    None => {
-                        sum.insert(key.clone(), value.clone());
-                    }
-                }
-            }
-        }
+        (Value::Object(sum), Value::Object(other)) => add_table(sum, other),
         (Value::Array(sum), Value::Array(other)) => add_samples(sum, other),
         (sum @ Value::Number(_), Value::Number(_)) => {
             *sum = match (sum.as_u64(), other.as_u64()) {
@@ -275,6 +266,14 @@ pub fn add(sum: &mut Value, other: &Value) {
             };
         }
         _ => {}
+    }
+}
+
+/// Like [`add`], for counters by name.
+pub fn add_table(sum: &mut Map<String, Value>, other: &Map<String, Value>) {
+    for (key, value) in other {
+        let entry = sum.entry(key).and_modify(|existing| add(existing, value));
+        entry.or_insert_with(|| value.clone());
     }
 }
 
