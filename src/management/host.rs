@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use leveret_api_types::configuration::ConfigurationRow;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
@@ -75,7 +76,7 @@ pub struct ProcessInfo {
     /// The environment variables that configure the node, without secrets.
     pub variables: Value,
     /// Every configuration key with its value and source, without secrets.
-    pub configuration: Value,
+    pub configuration: Vec<ConfigurationRow>,
 }
 
 /// The reason why a command to the process failed.

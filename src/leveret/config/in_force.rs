@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use leveret_api_types::configuration::ConfigurationRow;
-use serde_json::{Value, json};
 
 use super::environment::{Env, VARIABLES};
 use super::file::{Assignment, ConfigLocation};
@@ -287,9 +286,9 @@ impl EffectiveConfig {
         }
     }
 
-    /// Returns one JSON object per key, with secrets redacted.
+    /// Returns one row per key, with secrets redacted.
     #[must_use]
-    pub fn rows(&self) -> Value {
+    pub fn rows(&self) -> Vec<ConfigurationRow> {
         let rows = self.0.iter().map(|(key, setting)| {
             let row = row(key);
             let about = row.map_or("", |row| row.about);
@@ -298,7 +297,7 @@ impl EffectiveConfig {
                 _ => None,
             });
             let pending = setting.pending.as_ref();
-            json!(ConfigurationRow {
+            ConfigurationRow {
                 key: key.clone(),
                 value: redact(key, &setting.value),
                 default: row.map_or("", |row| row.default).to_owned(),
@@ -309,7 +308,7 @@ impl EffectiveConfig {
                 after_restart: pending.map(|(value, _)| redact(key, value)),
                 about: about.to_owned(),
                 without_effect: ignored.map(str::to_owned),
-            })
+            }
         });
         rows.collect()
     }

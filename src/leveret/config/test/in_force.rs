@@ -14,7 +14,7 @@ fn reload_reports_changed_keys_and_whether_they_are_live() {
         )
         .unwrap();
     let value = |loaded: &Loaded, key: &str, field: &str| {
-        let rows = loaded.in_force.rows();
+        let rows = serde_json::json!(loaded.in_force.rows());
         let mut rows = rows.as_array().unwrap().iter();
         let row = rows.find(|row| row["key"] == key).unwrap();
         row[field].as_str().map(str::to_owned)
@@ -71,7 +71,7 @@ fn each_key_reports_its_source_and_secrets_are_hidden() {
     });
     let mut loaded = loaded.unwrap();
     loaded.in_force.command("disk_free_limit.relative", "2");
-    let rows = loaded.in_force.rows();
+    let rows = serde_json::json!(loaded.in_force.rows());
     assert!(!rows.to_string().contains("hunter2") && !rows.to_string().contains("c00kie"));
     let rows = rows.as_array().unwrap();
     let find = |key: &str| rows.iter().find(|row| row["key"] == key);

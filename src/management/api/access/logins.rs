@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::http::{Method, Request, Response, StatusCode};
 use serde_json::{Value, json};
 
-use crate::api::node::node_query::NodeQuery;
+use crate::api::node::node_query::AuthCacheClear;
 use crate::api::node::peers;
 use crate::api::web::error::ApiError;
 use crate::api::web::response::error_response;
@@ -118,7 +118,7 @@ pub async fn test(context: &Context) -> HandlerResult {
 
 /// `DELETE /api/leveret/auth-cache` clears the cache of every node. It fails if a node did not answer.
 pub async fn clear_cache(context: &Context) -> HandlerResult {
-    peers::query_all(context, &NodeQuery::ClearAuthCache).await;
+    peers::ask_all(context, AuthCacheClear {}).await;
     let missing: Vec<String> = context.unreachable_nodes.lock().iter().cloned().collect();
     if missing.is_empty() {
         return Ok(ApiResponse::NoContent);
@@ -132,9 +132,4 @@ pub async fn clear_cache(context: &Context) -> HandlerResult {
         "service_unavailable",
         reason,
     ))
-}
-
-pub fn clear_local_cache(api: &Api) -> Value {
-    api.authentication.clear_cache();
-    json!(true)
 }

@@ -1,13 +1,14 @@
 //! Virtual hosts: list, create, update and delete.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use axum::http::StatusCode;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::api::message::history::{self, SampleRanges};
-use crate::api::node::node_query::NodeQuery;
+use crate::api::message::history;
+use crate::api::node::node_query::VhostsQuery;
 use crate::api::node::peers;
 use crate::api::queue::queue_settings;
 use crate::api::statistics::samples::{self, BYTES, LENGTHS, MESSAGES, SampledObject};
@@ -126,59 +127,46 @@ fn default_type(settings: &VhostSettings) -> &str {
     }
 }
 
-/// The row of a node's statistics that has each virtual host's length samples. No virtual host has this name.
-const SAMPLES_ROW: &str = "";
+/// Each virtual host's counters by name.
+type VhostStats = BTreeMap<String, Map<String, Value>>;
 
-/// Returns the statistics of virtual hosts by name, summed over all nodes.
-async fn cluster_stats(context: &Context, vhost: Option<&str>) -> Value {
-    let mut sum = json!({});
+/// One node's statistics of virtual hosts.
+#[derive(Default, Serialize, Deserialize)]
+pub struct NodeVhosts {
+    /// By virtual host. The key is the one name that no virtual host has.
+    #[serde(rename = "")]
+    length_samples: BTreeMap<String, Value>,
+    #[serde(flatten)]
+    rows: VhostStats,
+}
+
+/// Returns the statistics of virtual hosts, summed over all nodes.
+async fn cluster_stats(context: &Context, vhost: Option<&str>) -> VhostStats {
+    let mut sum = VhostStats::new();
     if context.request.is_set("disable_stats") {
         return sum;
     }
-    let request = NodeQuery::Vhosts {
-        vhost: vhost.map(str::to_owned),
-        ranges: context.ranges,
-    };
-    let responses = peers::query_all(context, &request).await;
-    for (_, _, response) in &responses {
-        history::add(&mut sum, response);
+    let (vhost, ranges) = (vhost.map(str::to_owned), context.ranges);
+    let responses = peers::ask_all(context, VhostsQuery { vhost, ranges }).await;
+    for (name, row) in responses.iter().flat_map(|(.., node)| &node.rows) {
+        history::add_table(sum.entry(name.clone()).or_default(), row);
     }
-    for (name, row) in sum
-        .as_object_mut()
-        .into_iter()
-        .flatten()
-        .filter(|(name, _)| *name != SAMPLES_ROW)
-    {
-        if let Some(row) = row.as_object_mut() {
-            coverage::complete(
-                row,
-                responses
-                    .iter()
-                    .map(|(.., response)| &response[SAMPLES_ROW][name]),
-            );
-        }
+    for (name, row) in &mut sum {
+        let samples = responses.iter().map(|(.., node)| &node.length_samples);
+        coverage::complete(row, samples.filter_map(|of_node| of_node.get(name)));
     }
     sum
 }
 
 /// Returns the overview's `message_stats` and `queue_totals` for these virtual hosts.
 pub async fn totals(context: &Context, vhosts: &BTreeSet<String>) -> [Value; 2] {
-    let (all, mut sum) = (
-        cluster_stats(context, None).await,
-        json!({"message_stats": {}}),
-    );
-    vhosts
-        .iter()
-        .filter_map(|vhost| all.get(vhost))
-        .for_each(|row| history::add(&mut sum, row));
-    let fields = sum.as_object().into_iter().flatten();
-    let lengths = fields.filter(|(key, _)| LENGTHS.contains(&key.trim_end_matches("_details")));
-    [
-        sum["message_stats"].clone(),
-        lengths
-            .map(|(key, value)| (key.clone(), value.clone()))
-            .collect(),
-    ]
+    let (all, mut sum) = (cluster_stats(context, None).await, Map::new());
+    for row in vhosts.iter().filter_map(|vhost| all.get(vhost)) {
+        history::add_table(&mut sum, row);
+    }
+    let messages = sum.remove("message_stats").unwrap_or_else(|| json!({}));
+    sum.retain(|key, _| LENGTHS.contains(&key.trim_end_matches("_details")));
+    [messages, Value::Object(sum)]
 }
 
 /// Counts this node's connections and channels in these virtual hosts, and the consumers of their queues that it leads.
@@ -210,14 +198,15 @@ pub fn local_objects(api: &Api, vhosts: &BTreeSet<String>) -> Value {
 }
 
 /// Returns this node's statistics for one virtual host or all: the messages in the queues that it leads, and its connections' traffic.
-pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Value {
+pub fn local_stats(api: &Api, query: &VhostsQuery) -> NodeVhosts {
+    let (vhost, ranges) = (query.vhost.as_deref(), query.ranges);
     let wanted = |name: &str| vhost.is_none_or(|vhost| vhost == name);
     let names: Vec<Arc<str>> = api.read_topology(|topology| {
         let names = topology.vhost_table().names().filter(|name| wanted(name));
         names.map(Arc::from).collect()
     });
     let lengths = samples::lengths_by_vhost(api, vhost);
-    let (mut rows, mut length_samples, share) = (Map::new(), Map::new(), coverage::led_share(api));
+    let (mut all, share) = (NodeVhosts::default(), coverage::led_share(api));
     for name in names {
         let meter = api.node.meters.vhost(&name);
         let local_stats = lengths.get(&name).copied().unwrap_or_default();
@@ -229,12 +218,12 @@ pub fn local_stats(api: &Api, vhost: Option<&str>, ranges: SampleRanges) -> Valu
         let mut row = store.table(&object, &BYTES, &bytes, ranges.data_rates);
         row.extend(store.table(&object, &LENGTHS, &local_stats, ranges.lengths));
         row.insert(coverage::SHARE.to_owned(), json!(share));
-        length_samples.insert(name.to_string(), store.length_samples(Some(&name), ranges));
+        let sampled = store.length_samples(Some(&name), ranges);
+        all.length_samples.insert(name.to_string(), sampled);
         row.insert("message_stats".to_owned(), Value::Object(stats));
-        rows.insert(name.to_string(), Value::Object(row));
+        all.rows.insert(name.to_string(), row);
     }
-    rows.insert(SAMPLES_ROW.to_owned(), Value::Object(length_samples));
-    Value::Object(rows)
+    all
 }
 
 fn node_states(context: &Context) -> Map<String, Value> {
@@ -253,7 +242,12 @@ fn node_states(context: &Context) -> Map<String, Value> {
         .collect()
 }
 
-fn row(name: &str, settings: &VhostSettings, stats: &Value, states: &Map<String, Value>) -> Value {
+fn row(
+    name: &str,
+    settings: &VhostSettings,
+    stats: &VhostStats,
+    states: &Map<String, Value>,
+) -> Value {
     json!(VhostRow {
         name: name.to_owned(),
         description: settings.description.clone(),
@@ -264,7 +258,7 @@ fn row(name: &str, settings: &VhostSettings, stats: &Value, states: &Map<String,
         account: settings.account.map(format_account),
         metadata: metadata(name, settings),
         cluster_state: states.clone(),
-        sampled: stats[name].as_object().cloned().unwrap_or_default(),
+        sampled: stats.get(name).cloned().unwrap_or_default(),
     })
 }
 

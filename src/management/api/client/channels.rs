@@ -13,8 +13,8 @@ use serde_json::{Map, Value, json};
 
 use super::connections;
 use crate::api::message::history::SampleRanges;
-use crate::api::node::node_query::{ConsumersQuery, HoldersQuery};
-use crate::api::node::peers::{self, ClientFilter, ClientKey};
+use crate::api::node::node_query::{ClientQuery, Clients, ConsumersQuery, HoldersQuery, SentKey};
+use crate::api::node::peers::{self, ClientFilter};
 use crate::api::statistics::samples::{MESSAGES, SampledObject, messages};
 use crate::api::web::error::ApiError;
 use crate::api::web::{json as values, list};
@@ -32,7 +32,7 @@ fn name(client: &Client, number: u16) -> String {
 }
 
 /// Returns the keys of this node's channels that match the filter.
-pub fn keys(api: &Api, filter: &ClientFilter) -> Vec<ClientKey> {
+pub fn keys(api: &Api, filter: &ClientFilter) -> Vec<SentKey> {
     let mut keys = Vec::new();
     for client in connections::clients(api, filter) {
         if let Some(wanted) = &filter.name
@@ -43,7 +43,7 @@ pub fn keys(api: &Api, filter: &ClientFilter) -> Vec<ClientKey> {
         for meter in client.meters() {
             let name = name(&client, meter.number);
             if filter.name.as_ref().is_none_or(|wanted| *wanted == name) {
-                keys.push(connections::key(api, &client, meter.number, name));
+                keys.push(connections::key(&client, meter.number, name));
             }
         }
     }
@@ -64,23 +64,21 @@ pub(crate) async fn describe_connections(
     all
 }
 
-/// Returns the rows of this node's channels, with null for a channel that has closed.
-pub async fn rows(
-    api: &Api,
-    wanted: &[(SessionId, u16)],
-    ranges: SampleRanges,
-    detailed: bool,
-) -> Vec<Value> {
-    let mut clients: HashMap<SessionId, Arc<Client>> = HashMap::default();
+/// Returns the keys or the rows of this node's channels.
+pub async fn answer(api: &Api, query: &ClientQuery) -> Clients<ChannelRow> {
+    let Some(wanted) = &query.rows else {
+        return Clients::Keys(keys(api, &query.filter));
+    };
+    let mut clients: HashMap<u64, Arc<Client>> = HashMap::default();
     for (session, _) in wanted {
-        if let Some(client) = api.node.clients.get(*session) {
+        if let Some(client) = api.node.clients.get(SessionId(*session)) {
             clients.insert(*session, client);
         }
     }
     let details = describe_connections(clients.into_values().collect()).await;
-    let details: HashMap<SessionId, (Arc<Client>, ConnectionDetails)> = details
+    let details: HashMap<u64, (Arc<Client>, ConnectionDetails)> = details
         .into_iter()
-        .map(|(client, details)| (client.session, (client, details)))
+        .map(|(client, details)| (client.session.0, (client, details)))
         .collect();
     let rows = wanted.iter().map(|(session, number)| {
         let (client, details) = details.get(session)?;
@@ -90,8 +88,8 @@ pub async fn rows(
             .channels
             .iter()
             .find(|view| view.state.number == *number);
-        let mut row = row(api, client, meter, view, ranges);
-        if detailed {
+        let mut row = row(api, client, meter, view, query.ranges);
+        if query.detailed {
             let consumers = view.into_iter().flat_map(|view| {
                 let consumers = view.consumers.iter();
                 consumers.map(move |one| consumer_row(api, client, view, one))
@@ -101,7 +99,7 @@ pub async fn rows(
         }
         Some(row)
     });
-    rows.map(|row| json!(row)).collect()
+    Clients::Rows(rows.collect())
 }
 
 fn row(
@@ -267,8 +265,7 @@ async fn cluster_consumers(
         filter: filter.clone(),
         queue: queue.map(|queue| queue.0),
     };
-    let responses = peers::ask_all(context, request).await.into_iter();
-    responses.flat_map(|(.., rows)| rows).collect()
+    peers::ask_rows(context, request).await
 }
 
 /// Lists every consumer that the user may see.

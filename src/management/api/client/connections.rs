@@ -9,7 +9,9 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::api::message::history::SampleRanges;
-use crate::api::node::node_query::{ConnectionAction, ConnectionClose};
+use crate::api::node::node_query::{
+    ClientQuery, Clients, ConnectionAction, ConnectionClose, SentKey,
+};
 use crate::api::node::peers::{self, ClientFilter, ClientKey, ClientKind};
 use crate::api::statistics::samples::{BYTES, SampledObject, bytes};
 use crate::api::web::auth::UserOrigin;
@@ -93,36 +95,35 @@ pub fn clients(api: &Api, filter: &ClientFilter) -> Vec<Arc<Client>> {
 }
 
 /// Returns the keys of this node's connections that match the filter.
-pub fn keys(api: &Api, filter: &ClientFilter) -> Vec<ClientKey> {
+pub fn keys(api: &Api, filter: &ClientFilter) -> Vec<SentKey> {
     let clients = clients(api, filter);
-    let keys = clients
-        .iter()
-        .map(|client| key(api, client, 0, client.name()));
-    let wanted = |key: &ClientKey| filter.name.as_ref().is_none_or(|name| *name == key.name);
+    let keys = clients.iter().map(|client| key(client, 0, client.name()));
+    let wanted = |key: &SentKey| filter.name.as_ref().is_none_or(|name| *name == key.name);
     keys.filter(wanted).collect()
 }
 
 /// Returns the key of a connection, or of one of its channels.
-pub fn key(api: &Api, client: &Client, number: u16, name: String) -> ClientKey {
-    ClientKey {
+pub fn key(client: &Client, number: u16, name: String) -> SentKey {
+    SentKey {
         vhost: client.vhost.to_string(),
         name,
-        node: api.node.cluster.node(),
-        session: client.session,
+        session: client.session.0,
         number,
         user: client.user.to_string(),
         origin: Some(UserOrigin::of(client)),
     }
 }
 
-/// Returns the rows of this node's connections, with null for a connection that has closed.
-pub fn rows(api: &Api, wanted: &[(SessionId, u16)], ranges: SampleRanges) -> Vec<Value> {
-    let rows = wanted.iter();
-    rows.map(|(session, _)| match api.node.clients.get(*session) {
-        Some(client) => json!(row(api, &client, ranges)),
-        None => Value::Null,
-    })
-    .collect()
+/// Returns the keys or the rows of this node's connections.
+pub fn answer(api: &Api, query: &ClientQuery) -> Clients<ConnectionRow> {
+    let Some(wanted) = &query.rows else {
+        return Clients::Keys(keys(api, &query.filter));
+    };
+    let rows = wanted.iter().map(|(session, _)| {
+        let client = api.node.clients.get(SessionId(*session))?;
+        Some(row(api, &client, query.ranges))
+    });
+    Clients::Rows(rows.collect())
 }
 
 fn check_may_close(context: &Context, key: &ClientKey) -> Result<(), ApiError> {
@@ -142,15 +143,12 @@ fn user_filter(context: &Context, user: &str, privileged: bool) -> Result<Client
 async fn close_on_its_node(context: &Context, key: &ClientKey) {
     let reason = context.request.header("x-reason");
     let reason = reason.unwrap_or(DEFAULT_CLOSE_REASON);
-    if key.node == context.node().cluster.node() {
-        close_local(&context.api, key.session, reason);
-        return;
-    }
     let request = ConnectionClose {
         session: key.session.0,
         reason: reason.to_owned(),
     };
-    peers::query_peer(context, key.node, &request.into()).await;
+    // The response header names a node that does not respond.
+    drop(peers::ask_node(context, key.node, request).await);
 }
 
 /// Closes a connection on this node. Returns whether it existed.

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::messages::{PayloadFormat, row};
 use crate::api::client::channels;
 use crate::api::link::shovels;
-use crate::api::node::node_query::{MessagesQuery, NodeQuery, Query};
+use crate::api::node::node_query::MessagesQuery;
 use crate::api::node::peers;
 use crate::api::web::error::ApiError;
 use crate::api::web::request::number;
@@ -198,11 +198,6 @@ async fn read_part(
         let page = local_page(&context.api, set, record.id, query).await;
         return page.map_err(unavailable);
     }
-    let request = NodeQuery::from(MessagesQuery {
-        set: set.0,
-        queue: record.id.0,
-        asked: query.clone(),
-    });
     let unreachable = cluster.monitor().unreachable_nodes();
     let mut members = cluster.topology().read(|topology| {
         let set = topology.members().set(set);
@@ -211,8 +206,12 @@ async fn read_part(
     members.retain(|member| !unreachable.contains_key(member));
     let mut reason = None;
     for member in members {
-        let reply = peers::query_peer(context, member, &request).await;
-        match reply.and_then(MessagesQuery::decode) {
+        let request = MessagesQuery {
+            set: set.0,
+            queue: record.id.0,
+            asked: query.clone(),
+        };
+        match peers::ask_peer(context, member, request).await {
             Some(PartResponse::Page(page)) => return Ok(page),
             Some(PartResponse::Failed(text)) => reason = text.or(reason),
             None => {}

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::node_query::{AlarmsQuery, NodeQuery, Query, SetsQuery};
+use super::node_query::{AlarmsQuery, AttemptsQuery, NodeQuery, Query, SetsQuery};
 use super::peers;
 use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::list;
@@ -66,7 +66,7 @@ pub async fn port(context: &Context, port: &str) -> HandlerResult {
 pub async fn node_alive(context: &Context, name: &str) -> HandlerResult {
     let node = peers::node_named(context, name)?;
     // Every release responds to this request, which changes nothing.
-    match peers::query_node(context, node, &NodeQuery::Attempts { reset: false }).await {
+    match peers::ask_node(context, node, AttemptsQuery { reset: false }).await {
         Ok(_) => ok(json!({})),
         Err(_) => context.object_response(
             json!({"status": "failed", "reason": format!("node '{name}' is not responding")}),

@@ -5,16 +5,20 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use leveret_control::peer::control::PeerService;
 use leveret_control::{JsonEncoding, ServiceRequest};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::Value;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Map, Value};
 
 use super::peers::ClientFilter;
-use super::{events, health, log, overview};
-use crate::api::doctor::MemberReport;
+use super::{events, health, log, overview, tier};
 use crate::api::message::{history::SampleRanges, peek::PartResponse};
-use leveret_api_types::rows::{ConsumerRow, FederationLinkRow, NodeReport};
+use crate::api::{access::vhosts::NodeVhosts, doctor::MemberReport, web::auth::UserOrigin};
+use leveret_api_types::rows::{
+    ChannelRow, ConnectionRow, ConsumerRow, FederationLinkRow, NodeReport,
+};
+use leveret_api_types::sets::{DiskBytes, ReplicaStatus};
 use leveret_api_types::shovels::{EndedShovel, ShovelRow};
-use leveret_api_types::{sets::ReplicaStatus, trace::TracePage};
+use leveret_api_types::{configuration::ConfigurationRow, trace::TracePage};
 use leveret_pubsub::push::DeliveryStats;
 
 /// A [`NodeQuery`] with its own type of response.
@@ -26,17 +30,18 @@ pub trait Query: Into<NodeQuery> {
     }
 }
 
-/// Declares [`NodeQuery`]. Each [`Query`] has its variant, its name, its fields and its response. The variants after `@untyped` have no
-/// type of response.
+/// Declares [`NodeQuery`]. Each [`Query`] has its variant, its name, its fields and its response.
 macro_rules! queries {
-    (
-        $($(#[$outer:meta])* $variant:ident: $name:ident { $($(#[$meta:meta])* $field:ident: $kind:ty),* $(,)? } -> $response:ty;)*
-        @untyped $($untyped:tt)*
-    ) => {
+    ($($(#[$outer:meta])* $variant:ident: $name:ident { $($(#[$meta:meta])* $field:ident: $kind:ty),* $(,)? } -> $response:ty;)*) => {
         /// A request for one node's data, or for an action on that node. [`super::peers`] sends and answers it.
         #[derive(Debug, Serialize, Deserialize)]
         #[serde(tag = "what", rename_all = "lowercase")]
-        pub enum NodeQuery { $($(#[$outer])* $variant($name),)* $($untyped)* }
+        pub enum NodeQuery {
+            $($(#[$outer])* $variant($name),)*
+            /// The request of a later release. Its response is null.
+            #[serde(other)]
+            Unknown,
+        }
 
         $(
             #[derive(Debug, Serialize, Deserialize)]
@@ -95,26 +100,56 @@ queries! {
     FederationLinks: FederationLinksQuery {} -> Vec<FederationLinkRow>;
     #[serde(rename = "restart federation link")]
     RestartFederationLink: FederationLinkRestart { vhost: String, id: String } -> bool;
-
-    @untyped
-    Connections(ClientQuery),
-    Channels(ClientQuery),
-    Vhosts { vhost: Option<String>, #[serde(default)] ranges: SampleRanges },
-    /// Each row is a vhost and a name.
-    Exchanges { rows: Vec<(String, String)>, #[serde(default)] ranges: SampleRanges },
-    /// Each row is a queue and a broker set.
-    Queues { rows: Vec<(u64, u32)>, #[serde(default)] ranges: SampleRanges },
+    Connections: ConnectionsQuery { #[serde(flatten)] clients: ClientQuery } -> Clients<ConnectionRow>;
+    Channels: ChannelsQuery { #[serde(flatten)] clients: ClientQuery } -> Clients<ChannelRow>;
+    Vhosts: VhostsQuery { vhost: Option<String>, #[serde(default)] ranges: SampleRanges } -> NodeVhosts;
+    /// Each row is a vhost and a name. The response has each exchange's counters by name.
+    Exchanges: ExchangesQuery { rows: Vec<(String, String)>, #[serde(default)] ranges: SampleRanges } -> Vec<Map<String, Value>>;
+    /// Each row is a queue and a broker set. The response has `None` where the node has no replica.
+    Queues: QueuesQuery { rows: Vec<(u64, u32)>, #[serde(default)] ranges: SampleRanges } -> Vec<Option<SentPart>>;
     #[serde(rename = "clear auth cache")]
-    ClearAuthCache,
-    /// Resets the statistics.
-    Reset,
-    /// The counts of login attempts.
-    Attempts { #[serde(default)] reset: bool },
-    Tier { request: super::tier::TierRequest },
-    Configuration,
-    /// The request of a later release. Its response is null.
-    #[serde(other)]
-    Unknown,
+    ClearAuthCache: AuthCacheClear {} -> bool;
+    Reset: StatisticsReset {} -> bool;
+    Attempts: AttemptsQuery { #[serde(default)] reset: bool } -> Vec<overview::LoginAttempts>;
+    Tier: TierQuery { request: tier::TierRequest } -> tier::TierResponse;
+    Configuration: ConfigurationQuery {} -> Vec<ConfigurationRow>;
+}
+
+/// Declares structs whose JSON is an array of their fields. A release may append fields: extra elements are ignored, missing ones are null.
+macro_rules! json_arrays {
+    ($($(#[$outer:meta])* $name:ident { $($field:ident: $kind:ty),* $(,)? })*) => {$(
+        $(#[$outer])* pub struct $name { $(pub $field: $kind),* }
+
+        impl Serialize for $name {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> { ($(&self.$field,)*).serialize(serializer) }
+        }
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                let mut items = Vec::<Value>::deserialize(deserializer)?.into_iter();
+                Ok(Self { $($field: serde_json::from_value(items.next().unwrap_or_default()).map_err(D::Error::custom)?),* })
+            }
+        }
+    )*};
+}
+
+json_arrays! {
+    SentKey { vhost: String, name: String, session: u64, number: u16, user: String, origin: Option<UserOrigin> }
+    /// One partition of a queue. `capacity` has the numbers of available and of active consumers.
+    SentPart {
+        stats: SentStats, flow: SentCounters, rates: Vec<f32>, capacity: (u64, u64), samples: Value, held: bool, disk: DiskBytes,
+        in_transit: bool, head_timestamp: Option<u64>,
+    }
+    SentStats {
+        ready: u64, ready_bytes: u64, unsettled: u64, unsettled_bytes: u64, delayed: u64, dead_letters: u64, consumers: u32,
+        active: Option<u64>, retained: u64, replayed: u64, reached_limit: Option<usize>, limit_filled_at: Option<u64>,
+        dead_letter_bytes: u64,
+    }
+    /// Nodes of release 0.5.0 do not send `discarded`.
+    SentCounters {
+        published: u64, delivered: u64, delivered_auto: u64, got: u64, got_auto: u64, redelivered: u64, acked: u64, duplicates: u64,
+        discarded: Option<Vec<u64>>,
+    }
 }
 
 /// A request for the keys of the connections or channels that match `filter`, or for these `rows`.
@@ -126,6 +161,14 @@ pub struct ClientQuery {
     pub rows: Option<Vec<(u64, u16)>>,
     pub detailed: bool,
     pub ranges: SampleRanges,
+}
+
+/// The response to a [`ClientQuery`]. The row of a connection or channel that has closed is `None`.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Clients<R> {
+    Keys(Vec<SentKey>),
+    Rows(Vec<Option<R>>),
 }
 
 impl ServiceRequest for NodeQuery {
@@ -174,6 +217,8 @@ mod test {
             json!({"what": "subscriptions", "rows": [["/", "t/s", 5]]}),
             json!({"what": "protocol details", "protocol": "stream", "filter": filter}),
             json!({"what": "attempts", "reset": true}),
+            json!({"what": "tier", "request": "status"}),
+            json!({"what": "tier", "request": {"discard": "k"}}),
             json!({"what": "log", "level": "info", "text": null, "count": 1, "after": null, "wait_ms": 0}),
             json!({"what": "log level", "level": "debug"}),
             json!({"what": "doctor", "patience": 600}),
@@ -191,6 +236,102 @@ mod test {
                 assert_eq!(sent[field], *value, "{request}");
             }
         }
+    }
+
+    /// Decodes a response, and checks that this release would send the same JSON.
+    fn round_trip<Q: Query>(response: &Value) -> Q::Response {
+        let typed = Q::decode(response.clone()).unwrap();
+        assert_eq!(json!(typed), *response);
+        typed
+    }
+
+    fn check_clients() {
+        let keys = json!([["/", "c", u64::MAX, 0, "u", "internal"]]);
+        assert!(matches!(
+            round_trip::<ConnectionsQuery>(&keys),
+            Clients::Keys(_)
+        ));
+        assert!(matches!(
+            round_trip::<ChannelsQuery>(&keys),
+            Clients::Keys(_)
+        ));
+        let mut connection = json!({
+            "name": "c", "vhost": "/", "user": "u", "user_who_performed_action": "u", "node": "n", "protocol": "AMQP 0-9-1",
+            "type": "network", "state": "running", "held": null, "connected_at": 1, "host": "::1", "port": 5672, "peer_host": "::1",
+            "peer_port": 2, "ssl": false, "auth_mechanism": "PLAIN", "timeout": 60, "frame_max": 4096, "channel_max": 7, "channels": 1,
+        });
+        let more = json!({
+            "client_properties": {"connection_name": "x"}, "user_provided_name": "x", "ssl_protocol": null, "ssl_key_exchange": null,
+            "ssl_cipher": null, "ssl_hash": null, "peer_cert_subject": null, "peer_cert_issuer": null, "peer_cert_serial_number": null,
+            "peer_cert_validity": null, "recv_cnt": 1, "send_cnt": 2, "send_pend": 0, "reductions": 0,
+            "reductions_details": {"rate": 0.0}, "recv_oct": 3, "recv_oct_details": {"rate": 0.5},
+        });
+        crate::api::message::history::add(&mut connection, &more);
+        let rows = round_trip::<ConnectionsQuery>(&json!([connection, null]));
+        assert!(matches!(rows, Clients::Rows(_)));
+        let channel = json!({
+            "name": "c (1)", "number": 1, "vhost": "/", "user": "u", "user_who_performed_action": "u", "node": "n", "state": "running",
+            "connection_details": {"name": "c", "peer_host": "::1", "peer_port": 2}, "consumer_count": 0, "confirm": true,
+            "transactional": false, "prefetch_count": 1, "global_prefetch_count": 0, "messages_unacknowledged": 2,
+            "messages_unconfirmed": 3, "messages_uncommitted": 0, "acks_uncommitted": 0, "pending_raft_commands": 0, "cached_segments": 0,
+            "reductions": 0, "reductions_details": {"rate": 0.0}, "message_stats": {"ack": 1, "ack_details": {"rate": 0.5}},
+            "consumer_details": [], "publishes": [], "deliveries": [],
+        });
+        let rows = round_trip::<ChannelsQuery>(&json!([null, channel]));
+        assert!(matches!(rows, Clients::Rows(_)));
+    }
+
+    fn check_statistics() {
+        round_trip::<ExchangesQuery>(
+            &json!([{"publish_in": 1, "publish_in_details": {"rate": 0.5}}]),
+        );
+        round_trip::<VhostsQuery>(&json!({
+            "": {"/": [{"timestamp": 5000, "sets": [1, 1, 3, 2, 1]}]},
+            "/": {"messages": 3, "messages_details": {"rate": 0.0}, "led_share": 1, "message_stats": {"ack": 1}},
+        }));
+        let mut parts = json!([null, [
+            [1, 2, 3, 4, 5, 6, 7, null, 9, 10, 0, 12, 13], [1, 2, 3, 4, 5, 6, 7, 8], [0.5], [1, 2], {}, true,
+            {"live": 1, "reclaimable": 2, "total": 3}, false, 9,
+        ]]);
+        let part = QueuesQuery::decode(parts.clone())
+            .unwrap()
+            .remove(1)
+            .unwrap();
+        assert_eq!(
+            (part.stats.consumers, part.stats.dead_letter_bytes),
+            (7, 13)
+        );
+        assert_eq!((part.flow.duplicates, part.flow.discarded), (8, None));
+        assert_eq!(
+            (part.held, part.in_transit, part.head_timestamp),
+            (true, false, Some(9))
+        );
+        parts[1][1].as_array_mut().unwrap().push(json!([1, 2]));
+        round_trip::<QueuesQuery>(&parts);
+        parts[1]
+            .as_array_mut()
+            .unwrap()
+            .push(json!("of a later release"));
+        assert!(QueuesQuery::decode(parts).is_some());
+    }
+
+    fn check_operations() {
+        assert!(round_trip::<AuthCacheClear>(&json!(true)));
+        assert!(round_trip::<StatisticsReset>(&json!(true)));
+        let attempts = json!({"protocol": "http", "auth_attempts": 3, "auth_attempts_failed": 1, "auth_attempts_succeeded": 2});
+        round_trip::<AttemptsQuery>(&json!([attempts]));
+        for response in [
+            json!({"error": "why"}),
+            json!({"messages": 2}),
+            json!({"messages": null}),
+            json!({"name": "n", "location": null, "needs_bucket": false, "problem": null, "sets": []}),
+        ] {
+            round_trip::<TierQuery>(&response);
+        }
+        round_trip::<ConfigurationQuery>(&json!([{
+            "key": "k", "value": "1", "default": "0", "source": "file", "place": "f:1", "reloaded": false, "needs_restart": true,
+            "after_restart": null, "about": "a", "without_effect": null,
+        }]));
     }
 
     #[test]
@@ -213,5 +354,9 @@ mod test {
         assert!(matches!(failed, Some(PartResponse::Failed(Some(_)))));
         let page = MessagesQuery::decode(json!({"items": [{"position": "1.2"}], "passed": 1}));
         assert!(matches!(page, Some(PartResponse::Page(_))));
+
+        check_clients();
+        check_statistics();
+        check_operations();
     }
 }

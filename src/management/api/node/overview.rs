@@ -12,7 +12,7 @@ use prometheus::IntCounter;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::node_query::{NodeQuery, OverviewQuery};
+use super::node_query::{AttemptsQuery, OverviewQuery, StatisticsReset};
 use super::peers;
 use crate::api::message::history;
 use crate::api::web::auth::ApiUser;
@@ -108,13 +108,13 @@ pub async fn backup(context: &Context) -> HandlerResult {
 
 /// Clears the statistics samples on all nodes.
 pub async fn reset(context: &Context) -> HandlerResult {
-    peers::query_all(context, &NodeQuery::Reset).await;
+    peers::ask_all(context, StatisticsReset {}).await;
     Ok(ApiResponse::NoContent)
 }
 
 pub async fn reset_node(context: &Context, name: &str) -> HandlerResult {
     let node = peers::node_named(context, name)?;
-    peers::query_node(context, node, &NodeQuery::Reset).await?;
+    peers::ask_node(context, node, StatisticsReset {}).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -139,17 +139,13 @@ pub async fn rename(context: &Context) -> HandlerResult {
 /// Returns a node's authentication attempts, by protocol.
 pub async fn attempts(context: &Context, node: &str) -> HandlerResult {
     let node = peers::node_named(context, node)?;
-    let request = NodeQuery::Attempts { reset: false };
-    match peers::query_node(context, node, &request).await? {
-        Value::Array(rows) => context.list_response(rows),
-        _ => context.list_response(Vec::new()),
-    }
+    let rows = peers::ask_node(context, node, AttemptsQuery { reset: false }).await?;
+    context.list_response(rows.iter().map(|row| json!(row)).collect())
 }
 
 pub async fn reset_attempts(context: &Context, node: &str) -> HandlerResult {
     let node = peers::node_named(context, node)?;
-    let request = NodeQuery::Attempts { reset: true };
-    peers::query_node(context, node, &request).await?;
+    peers::ask_node(context, node, AttemptsQuery { reset: true }).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -162,52 +158,37 @@ pub async fn attempts_by_source(context: &Context, node: &str) -> HandlerResult 
     }
 }
 
-/// Clears this node's statistics samples.
-pub fn reset_local(api: &Api) -> Value {
-    api.samples.clear();
-    true.into()
+#[derive(Serialize, Deserialize)]
+pub struct LoginAttempts {
+    protocol: String,
+    auth_attempts: u64,
+    auth_attempts_failed: u64,
+    auth_attempts_succeeded: u64,
 }
 
 /// Returns this node's authentication attempts, and resets the counters if `reset` is set.
-pub fn local_attempts(api: &Api, reset: bool) -> Value {
-    let counters = counters(api).into_iter();
-    let rows = counters.map(|(protocol, [all, succeeded, failed])| {
-        let row = json!({
-            "protocol": protocol,
-            "auth_attempts": all.get(),
-            "auth_attempts_failed": failed.get(),
-            "auth_attempts_succeeded": succeeded.get(),
-        });
+pub fn local_attempts(api: &Api, reset: bool) -> Vec<LoginAttempts> {
+    let read = |counter: &IntCounter| {
+        let count = counter.get();
         if reset {
-            for counter in [all, succeeded, failed] {
-                counter.reset();
-            }
+            counter.reset();
         }
-        row
-    });
-    rows.collect()
-}
-
-fn counters(api: &Api) -> [(&'static str, [&IntCounter; 3]); 2] {
+        count
+    };
     let stats = &api.node.stats;
-    [
-        (
-            "amqp091",
-            [
-                &stats.auth_attempts,
-                &stats.auth_attempts_succeeded,
-                &stats.auth_attempts_failed,
-            ],
-        ),
-        (
-            "http",
-            [
-                &stats.http_auth_attempts,
-                &stats.http_auth_attempts_succeeded,
-                &stats.http_auth_attempts_failed,
-            ],
-        ),
-    ]
+    let amqp = LoginAttempts {
+        protocol: "amqp091".to_owned(),
+        auth_attempts: read(&stats.auth_attempts),
+        auth_attempts_failed: read(&stats.auth_attempts_failed),
+        auth_attempts_succeeded: read(&stats.auth_attempts_succeeded),
+    };
+    let http = LoginAttempts {
+        protocol: "http".to_owned(),
+        auth_attempts: read(&stats.http_auth_attempts),
+        auth_attempts_failed: read(&stats.http_auth_attempts_failed),
+        auth_attempts_succeeded: read(&stats.http_auth_attempts_succeeded),
+    };
+    vec![amqp, http]
 }
 
 /// The web UI's login. Returns the credentials that the UI sends with every later request.

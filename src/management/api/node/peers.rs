@@ -14,10 +14,10 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::node_query::{ClientQuery, NodeQuery, Query};
-use super::{configuration, nodes, overview};
-use super::{events, health, log, sets};
-use crate::api::access::logins;
+use super::node_query::{
+    ChannelsQuery, ClientQuery, Clients, ConnectionsQuery, NodeQuery, Query, SentKey,
+};
+use super::{events, health, log, nodes, overview, sets, tier};
 use crate::api::access::vhosts;
 use crate::api::client::{channels, connections};
 use crate::api::doctor;
@@ -25,11 +25,9 @@ use crate::api::legacy;
 use crate::api::link::{federation, shovels};
 use crate::api::message::{peek, trace};
 use crate::api::queue::queue_stats;
-use crate::api::topology::exchanges;
-use crate::api::topology::topics;
+use crate::api::topology::{exchanges, topics};
 use crate::api::web::auth::{ApiUser, UserOrigin};
 use crate::api::web::error::{ApiError, require_allowed, require_found};
-use crate::api::web::json::elements;
 use crate::api::web::list;
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use leveret_base::{NodeId, QueueId, SessionId};
@@ -59,58 +57,16 @@ pub enum ClientKind {
     Channels,
 }
 
-impl ClientKind {
-    fn query(self, query: ClientQuery) -> NodeQuery {
-        match self {
-            Self::Connections => NodeQuery::Connections(query),
-            Self::Channels => NodeQuery::Channels(query),
-        }
-    }
-
-    fn local_keys(self, api: &Api, filter: &ClientFilter) -> Vec<ClientKey> {
-        match self {
-            Self::Connections => connections::keys(api, filter),
-            Self::Channels => channels::keys(api, filter),
-        }
-    }
-
-    async fn answer(self, api: &Arc<Api>, query: &ClientQuery) -> Value {
-        let Some(rows) = &query.rows else {
-            return self
-                .local_keys(api, &query.filter)
-                .iter()
-                .map(ClientKey::to_json)
-                .collect();
-        };
-        let rows: Vec<_> = rows
-            .iter()
-            .map(|(session, number)| (SessionId(*session), *number))
-            .collect();
-        match self {
-            Self::Connections => connections::rows(api, &rows, query.ranges).into(),
-            Self::Channels => channels::rows(api, &rows, query.ranges, query.detailed)
-                .await
-                .into(),
-        }
-    }
-}
-
 /// A connection, or a channel of one (`number` is 0 for the connection).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientKey {
-    /// Its vhost.
     pub vhost: String,
-    /// Its name.
     pub name: String,
-    /// The node it is on.
     pub node: NodeId,
-    /// Its session.
     pub session: SessionId,
-    /// Channel number.
     pub number: u16,
-    /// The connection's user.
     pub user: String,
-    /// The origin of that user. `None` if the node's release does not report it; such a node tells users apart only by name.
+    /// The origin of the user. `None` if the node's release does not report it; such a node tells users apart only by name.
     pub origin: Option<UserOrigin>,
 }
 
@@ -120,28 +76,16 @@ impl ClientKey {
         self.user == user.name && self.origin.is_none_or(|origin| origin == user.origin())
     }
 
-    fn to_json(&self) -> Value {
-        json!([
-            self.vhost,
-            self.name,
-            self.session.0,
-            self.number,
-            self.user,
-            self.origin
-        ])
-    }
-
-    fn from_json(value: &Value, node: NodeId) -> Option<Self> {
-        let text = |at: usize| Some(value.get(at)?.as_str()?.to_owned());
-        Some(Self {
-            vhost: text(0)?,
-            name: text(1)?,
+    fn on_node(key: SentKey, node: NodeId) -> Self {
+        Self {
+            vhost: key.vhost,
+            name: key.name,
             node,
-            session: SessionId(value.get(2)?.as_u64()?),
-            number: u16::try_from(value.get(3)?.as_u64()?).ok()?,
-            user: text(4)?,
-            origin: value.get(5).map(UserOrigin::deserialize).transpose().ok()?,
-        })
+            session: SessionId(key.session),
+            number: key.number,
+            user: key.user,
+            origin: key.origin,
+        }
     }
 }
 
@@ -173,14 +117,11 @@ fn respond<Q: Query>(_: &Q, response: &Q::Response) -> Value {
 /// Handles a request for this node's data.
 async fn handle_request(api: &Arc<Api>, request: &NodeQuery) -> Value {
     match request {
-        NodeQuery::Connections(query) => ClientKind::Connections.answer(api, query).await,
-        NodeQuery::Channels(query) => ClientKind::Channels.answer(api, query).await,
+        NodeQuery::Connections(query) => respond(query, &connections::answer(api, &query.clients)),
+        NodeQuery::Channels(query) => respond(query, &channels::answer(api, &query.clients).await),
         NodeQuery::Consumers(query) => {
             let found = channels::consumers(api, &query.filter, query.queue).await;
-            respond(
-                query,
-                &found.into_iter().map(|(_, row)| row).collect::<Vec<_>>(),
-            )
+            respond(query, &found.into_iter().map(|(_, row)| row).collect())
         }
         NodeQuery::Holders(query) => {
             let found = channels::consumers(api, &query.filter, query.queue).await;
@@ -202,21 +143,29 @@ async fn handle_request(api: &Arc<Api>, request: &NodeQuery) -> Value {
             respond(query, &nodes::local_row(api, query.memory, query.ranges))
         }
         NodeQuery::Overview(query) => respond(query, &overview::local_overview(api, query)),
-        NodeQuery::Vhosts { vhost, ranges } => vhosts::local_stats(api, vhost.as_deref(), *ranges),
-        NodeQuery::Exchanges { rows, ranges } => exchanges::local_stats(api, rows, *ranges),
-        NodeQuery::Queues { rows, ranges } => queue_stats::local_stats(api, rows, *ranges),
+        NodeQuery::Vhosts(query) => respond(query, &vhosts::local_stats(api, query)),
+        NodeQuery::Exchanges(query) => respond(query, &exchanges::local_stats(api, query)),
+        NodeQuery::Queues(query) => respond(query, &queue_stats::local_stats(api, query)),
         NodeQuery::Subscriptions(query) => respond(query, &topics::local_stats(api, &query.rows)),
-        NodeQuery::ClearAuthCache => logins::clear_local_cache(api),
+        NodeQuery::ClearAuthCache(query) => {
+            api.authentication.clear_cache();
+            respond(query, &true)
+        }
         NodeQuery::ProtocolDetails(query) => {
             crate::api::client::streams::local_details(api, &query.filter, &query.protocol).await
         }
-        NodeQuery::Reset => overview::reset_local(api),
-        NodeQuery::Attempts { reset } => overview::local_attempts(api, *reset),
+        NodeQuery::Reset(query) => {
+            api.samples.clear();
+            respond(query, &true)
+        }
+        NodeQuery::Attempts(query) => respond(query, &overview::local_attempts(api, query.reset)),
         NodeQuery::Alarms(query) => respond(query, &health::local_alarm_rows(api)),
         NodeQuery::Sets(query) => respond(query, &health::running_sets(api)),
-        NodeQuery::Tier { request } => super::tier::handle_local(api, request).await,
+        NodeQuery::Tier(query) => respond(query, &tier::handle_local(api, &query.request).await),
         NodeQuery::Replicas(query) => respond(query, &sets::local_replicas(api)),
-        NodeQuery::Configuration => configuration::local_configuration(api),
+        NodeQuery::Configuration(query) => {
+            api.host.info(|info| respond(query, &info.configuration))
+        }
         NodeQuery::Events(query) => respond(query, &events::local_events(api)),
         NodeQuery::Log(query) => respond(query, &log::local_lines(api, query).await),
         NodeQuery::LogLevel(query) => respond(query, &log::set_local_level(api, query).await),
@@ -256,30 +205,15 @@ pub async fn query_others(
     responses
 }
 
-/// Returns the responses of all nodes, starting with this one.
-pub async fn query_all(context: &Context, request: &NodeQuery) -> Vec<(NodeId, String, Value)> {
-    let local = handle_request(&context.api, request).await;
+/// Returns the responses of all nodes, starting with this one. It omits those that are malformed.
+pub async fn ask_all<Q: Query>(context: &Context, query: Q) -> Vec<(NodeId, String, Q::Response)> {
+    let request: NodeQuery = query.into();
+    let local = handle_request(&context.api, &request).await;
     let node = context.node().cluster.node();
     let mut responses = vec![(node, context.api.names.node.clone(), local)];
-    responses.extend(query_others(context, request, None).await);
-    responses
-}
-
-/// Like [`query_all`], with typed responses. It omits those that are malformed.
-pub async fn ask_all<Q: Query>(context: &Context, query: Q) -> Vec<(NodeId, String, Q::Response)> {
-    let responses = query_all(context, &query.into()).await.into_iter();
-    let typed = responses.filter_map(|(node, name, json)| Some((node, name, Q::decode(json)?)));
-    typed.collect()
-}
-
-/// Like [`query_node`], with a typed response.
-pub async fn ask_node<Q: Query>(
-    context: &Context,
-    node: NodeId,
-    query: Q,
-) -> Result<Q::Response, ApiError> {
-    let response = query_node(context, node, &query.into()).await?;
-    Q::decode(response).ok_or_else(|| ApiError::unavailable("the node's response is malformed"))
+    responses.extend(query_others(context, &request, None).await);
+    let decode = |(node, name, json)| Some((node, name, Q::decode(json)?));
+    responses.into_iter().filter_map(decode).collect()
 }
 
 /// Returns the rows of all nodes, for a request whose response is a list.
@@ -296,9 +230,10 @@ pub async fn restart_link(context: &Context, query: impl Query<Response = bool>)
 }
 
 /// Returns the response of one other node, if it sends one.
-pub async fn query_peer(context: &Context, node: NodeId, request: &NodeQuery) -> Option<Value> {
-    let mut responses = query_others(context, request, Some(&[node])).await;
-    responses.pop().map(|(.., response)| response)
+pub async fn ask_peer<Q: Query>(context: &Context, node: NodeId, query: Q) -> Option<Q::Response> {
+    let request: NodeQuery = query.into();
+    let (.., response) = query_others(context, &request, Some(&[node])).await.pop()?;
+    Q::decode(response)
 }
 
 /// Returns the node that the `node` parameter names, or this node by default.
@@ -328,22 +263,24 @@ pub fn node_named(context: &Context, name: &str) -> Result<NodeId, ApiError> {
 ///
 /// # Errors
 /// 503 if the node does not respond, or 400 if its release does not support the request.
-pub async fn query_node(
+pub async fn ask_node<Q: Query>(
     context: &Context,
     node: NodeId,
-    request: &NodeQuery,
-) -> Result<Value, ApiError> {
+    query: Q,
+) -> Result<Q::Response, ApiError> {
+    let request: NodeQuery = query.into();
     let response = match node == context.node().cluster.node() {
-        true => Some(handle_request(&context.api, request).await),
-        false => query_peer(context, node, request).await,
+        true => handle_request(&context.api, &request).await,
+        false => match query_others(context, &request, Some(&[node])).await.pop() {
+            Some((.., response)) => response,
+            None => return Err(ApiError::unavailable("the node is not responding")),
+        },
     };
-    match response {
-        Some(Value::Null) => Err(ApiError::bad_request(
-            "the node runs an older release that does not support this request",
-        )),
-        Some(response) => Ok(response),
-        None => Err(ApiError::unavailable("the node is not responding")),
+    if response.is_null() {
+        let reason = "the node runs an older release that does not support this request";
+        return Err(ApiError::bad_request(reason));
     }
+    Q::decode(response).ok_or_else(|| ApiError::unavailable("the node's response is malformed"))
 }
 
 /// Returns the filter for the connections and channels that the user may see: all for monitoring users, otherwise their own.
@@ -363,20 +300,49 @@ pub async fn client_keys(
     kind: ClientKind,
     filter: &ClientFilter,
 ) -> Vec<ClientKey> {
-    let local = kind.local_keys(&context.api, filter);
-    if filter.name.is_some() && !local.is_empty() {
-        return local;
-    }
-    let request = kind.query(ClientQuery {
+    let clients = ClientQuery {
         filter: filter.clone(),
         ..ClientQuery::default()
-    });
-    let mut keys = local;
-    for (node, _, response) in query_others(context, &request, None).await {
-        let rows = elements(&response);
-        keys.extend(rows.filter_map(|row| ClientKey::from_json(row, node)));
+    };
+    match kind {
+        ClientKind::Connections => {
+            let local = connections::keys(&context.api, filter);
+            all_keys(context, filter, local, ConnectionsQuery { clients }).await
+        }
+        ClientKind::Channels => {
+            let local = channels::keys(&context.api, filter);
+            all_keys(context, filter, local, ChannelsQuery { clients }).await
+        }
+    }
+}
+
+/// Adds the other nodes' keys to the local ones, unless the filter names a client of this node.
+async fn all_keys<R, Q: Query<Response = Clients<R>>>(
+    context: &Context,
+    filter: &ClientFilter,
+    local: Vec<SentKey>,
+    query: Q,
+) -> Vec<ClientKey> {
+    let (own, request): (_, NodeQuery) = (context.node().cluster.node(), query.into());
+    let mut keys = Vec::from_iter(local.into_iter().map(|key| ClientKey::on_node(key, own)));
+    if filter.name.is_none() || keys.is_empty() {
+        for (node, _, response) in query_others(context, &request, None).await {
+            if let Some(Clients::Keys(sent)) = Q::decode(response) {
+                keys.extend(sent.into_iter().map(|key| ClientKey::on_node(key, node)));
+            }
+        }
     }
     keys
+}
+
+fn rendered<R: Serialize>(response: Result<Clients<R>, ApiError>) -> Vec<Option<Value>> {
+    match response {
+        Ok(Clients::Rows(rows)) => rows
+            .into_iter()
+            .map(|row| row.map(|row| json!(row)))
+            .collect(),
+        _ => Vec::new(),
+    }
 }
 
 /// Fetches the rows for these keys, in the same order. Connections and channels that have since closed are omitted.
@@ -402,21 +368,25 @@ pub async fn client_rows(
         let wanted = indexes
             .iter()
             .map(|at| (keys[*at].session.0, keys[*at].number));
-        let request = kind.query(ClientQuery {
+        let clients = ClientQuery {
             rows: Some(wanted.collect()),
             detailed,
             ranges,
             ..ClientQuery::default()
-        });
-        let rows = match query_node(context, node, &request).await {
-            Ok(Value::Array(rows)) => rows,
-            _ => Vec::new(),
+        };
+        let rows = match kind {
+            ClientKind::Connections => {
+                rendered(ask_node(context, node, ConnectionsQuery { clients }).await)
+            }
+            ClientKind::Channels => {
+                rendered(ask_node(context, node, ChannelsQuery { clients }).await)
+            }
         };
         (indexes, rows)
     });
     for (indexes, found) in join_all(requests).await {
         for (at, row) in indexes.into_iter().zip(found) {
-            rows[at] = Some(row).filter(|row| !row.is_null());
+            rows[at] = row;
         }
     }
     rows.into_iter().flatten().collect()

@@ -1,10 +1,9 @@
 //! `/api/leveret/tier`: the state of tiered storage, and an operator's actions. Each node answers for the broker sets that it leads.
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::node_query::NodeQuery;
-use super::peers;
+use super::{node_query::TierQuery, peers};
 use crate::api::web::error::ApiError;
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use leveret_api_types::tier::{NodeTierStatus, RECALL_PARAMETER, TierReport};
@@ -19,46 +18,56 @@ pub enum TierRequest {
     Discard(String),
 }
 
-pub async fn handle_local(api: &Api, request: &TierRequest) -> Value {
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum TierResponse {
+    Failed {
+        error: String,
+    },
+    Discarded {
+        /// `None` if the node does not have the object. The key is required, so that a status does not match this variant.
+        #[serde(deserialize_with = "Option::deserialize")]
+        messages: Option<u64>,
+    },
+    Status(NodeTierStatus),
+}
+
+pub async fn handle_local(api: &Api, request: &TierRequest) -> TierResponse {
     let cluster = &api.node.cluster;
     if matches!(request, TierRequest::Check) {
         cluster.tier().start_check();
     }
-    let named = |status| {
-        json!(NodeTierStatus {
-            name: api.names.node.clone(),
-            ..status
-        })
-    };
+    let name = api.names.node.clone();
+    let named = |status| TierResponse::Status(NodeTierStatus { name, ..status });
     let result = match request {
         TierRequest::Status | TierRequest::Check => Ok(named(cluster.tier().status())),
         TierRequest::Claim => cluster.tiering().claim_objects().await.map(named),
-        TierRequest::Discard(key) => cluster
-            .tier()
-            .discard(key)
-            .await
-            .map(|messages| json!({"messages": messages})),
+        TierRequest::Discard(key) => {
+            let discarded = cluster.tier().discard(key).await;
+            discarded.map(|messages| TierResponse::Discarded { messages })
+        }
     };
-    result.unwrap_or_else(|error| json!({"error": error.to_string()}))
+    result.unwrap_or_else(|error| TierResponse::Failed {
+        error: error.to_string(),
+    })
 }
 
-async fn ask_nodes(context: &Context, request: TierRequest) -> Result<Vec<Value>, ApiError> {
-    let responses = peers::query_all(context, &NodeQuery::Tier { request })
-        .await
-        .into_iter();
-    let checked = responses.map(|(_, node, response)| match response["error"].as_str() {
-        Some(error) => Err(ApiError::bad_request(format!("{node}: {error}"))),
-        None => Ok(response),
+async fn ask_nodes(context: &Context, request: TierRequest) -> Result<Vec<TierResponse>, ApiError> {
+    let responses = peers::ask_all(context, TierQuery { request }).await;
+    let checked = responses.into_iter().map(|(_, node, one)| match one {
+        TierResponse::Failed { error } => Err(ApiError::bad_request(format!("{node}: {error}"))),
+        response => Ok(response),
     });
     checked.collect()
 }
 
 async fn report(context: &Context, request: TierRequest) -> HandlerResult {
-    let nodes: Vec<_> = ask_nodes(context, request)
-        .await?
-        .iter()
-        .filter_map(|node| NodeTierStatus::deserialize(node).ok())
-        .collect();
+    let mut nodes: Vec<NodeTierStatus> = Vec::new();
+    for response in ask_nodes(context, request).await? {
+        if let TierResponse::Status(status) = response {
+            nodes.push(status);
+        }
+    }
     let is_unknown = |id: &u32| {
         nodes.iter().any(|node| node.location.is_some())
             && nodes
@@ -97,9 +106,9 @@ pub async fn claim(context: &Context) -> HandlerResult {
 
 pub async fn discard(context: &Context, key: &str) -> HandlerResult {
     let responses = ask_nodes(context, TierRequest::Discard(key.to_owned())).await?;
-    responses
-        .into_iter()
-        .find(|response| response["messages"].is_u64())
-        .map(ApiResponse::Json)
-        .ok_or_else(ApiError::not_found)
+    let found = |one: &TierResponse| matches!(one, TierResponse::Discarded { messages: Some(_) });
+    let response = responses.into_iter().find(found);
+    Ok(ApiResponse::Json(json!(
+        response.ok_or_else(ApiError::not_found)?
+    )))
 }

@@ -11,7 +11,9 @@ use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::api::message::history::{self, SampleRanges};
-use crate::api::node::node_query::{NodeQuery, PublishersQuery};
+use crate::api::node::node_query::{
+    PublishersQuery, QueuesQuery, SentCounters, SentPart, SentStats,
+};
 use crate::api::node::peers;
 use crate::api::statistics::samples::{LENGTHS, QUEUE, SampledObject, queue_values};
 use crate::api::{Api, Context};
@@ -114,6 +116,45 @@ impl QueueSummary {
         self.capacity += *capacity;
         add_part_stats(&mut self.stats, stats);
         self.flow.add(flow);
+    }
+
+    fn add_remote_part(&mut self, part: &SentPart) {
+        let (stats, flow, (available, active)) = (&part.stats, &part.flow, part.capacity);
+        let limit_at = |at: usize| leveret_core::ReachedLimit::ALL.get(at).copied();
+        let stats = QueueStats {
+            ready: stats.ready,
+            ready_bytes: stats.ready_bytes,
+            unsettled: stats.unsettled,
+            unsettled_bytes: stats.unsettled_bytes,
+            delayed: stats.delayed,
+            dead_letters: stats.dead_letters,
+            consumers: stats.consumers,
+            retained: stats.retained,
+            replayed: stats.replayed,
+            dead_letter_bytes: stats.dead_letter_bytes,
+            active: stats.active.map(ConsumerId),
+            reached_limit: stats.reached_limit.and_then(limit_at),
+            limit_filled_at: stats.limit_filled_at.map(leveret_base::Timestamp),
+        };
+        let discarded = flow.discarded.as_deref().unwrap_or_default();
+        let flow = QueueCounters {
+            published: flow.published,
+            delivered: flow.delivered,
+            delivered_auto: flow.delivered_auto,
+            got: flow.got,
+            got_auto: flow.got_auto,
+            redelivered: flow.redelivered,
+            acked: flow.acked,
+            duplicates: flow.duplicates,
+            discarded: std::array::from_fn(|at| discarded.get(at).copied().unwrap_or(0)),
+            ..QueueCounters::default()
+        };
+        let capacity = ConsumerCapacity { available, active };
+        self.add_part(&(stats, flow, capacity, part.disk, part.head_timestamp));
+        self.add_samples(&part.samples);
+        self.add_rates(&part.rates);
+        self.held_remotely |= part.held;
+        self.in_transit |= part.in_transit;
     }
 
     fn add_rates(&mut self, more: &[f32]) {
@@ -298,34 +339,26 @@ async fn fetch_remote(
     }
     let requests = by_node.into_iter().map(|(node, rows)| async move {
         let wanted = rows.iter().map(|(at, set)| (queues[*at].id.0, set.0));
-        let request = NodeQuery::Queues {
+        let request = QueuesQuery {
             rows: wanted.collect(),
             ranges: context.ranges,
         };
-        (rows, peers::query_peer(context, node, &request).await)
+        (rows, peers::ask_peer(context, node, request).await)
     });
     for (rows, response) in futures_util::future::join_all(requests).await {
-        for (n, (at, _)) in rows.iter().enumerate() {
-            let row = response
-                .as_ref()
-                .map_or(&Value::Null, |response| &response[n]);
-            match parse_row(row) {
-                Some((part, rates)) => {
-                    all[*at].add_part(&part);
-                    all[*at].add_samples(&row[4]);
-                    all[*at].add_rates(&rates);
-                    all[*at].held_remotely |= row[5] == true;
-                    all[*at].in_transit |= row[7] == true;
-                }
-                None => all[*at].unreachable = true,
+        let mut parts = response.into_iter().flatten();
+        for (at, _) in rows {
+            match parts.next().flatten() {
+                Some(part) => all[at].add_remote_part(&part),
+                None => all[at].unreachable = true,
             }
         }
     }
 }
 
 /// Builds this node's response to [`fetch_remote`].
-pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Value {
-    let row = |&(queue, set): &(u64, u32)| -> Option<Value> {
+pub fn local_stats(api: &Api, query: &QueuesQuery) -> Vec<Option<SentPart>> {
+    let row = |&(queue, set): &(u64, u32)| -> Option<SentPart> {
         let (queue, set) = (QueueId(queue), SetId(set));
         let ((stats, flow, capacity, disk, head_timestamp), in_transit) =
             read_local(api, set, &[queue])?.pop()?;
@@ -335,45 +368,44 @@ pub fn local_stats(api: &Api, rows: &[(u64, u32)], ranges: SampleRanges) -> Valu
         } else {
             SampledObject::Queue(queue)
         };
-        Some(json!([
-            [
-                stats.ready,
-                stats.ready_bytes,
-                stats.unsettled,
-                stats.unsettled_bytes,
-                stats.delayed,
-                stats.dead_letters,
-                stats.consumers,
-                stats.active.map(|active| active.0),
-                stats.retained,
-                stats.replayed,
-                stats.reached_limit.map(|limit| limit as u64),
-                stats.limit_filled_at.map(|at| at.0),
-                stats.dead_letter_bytes,
-            ],
-            [
-                flow.published,
-                flow.delivered,
-                flow.delivered_auto,
-                flow.got,
-                flow.got_auto,
-                flow.redelivered,
-                flow.acked,
-                flow.duplicates,
-                flow.discarded,
-            ],
-            api.samples.rates(&object),
-            [capacity.available, capacity.active],
-            local_samples(api, &object, &queue_values(&flow, &stats), ranges),
-            partitioned && is_held(&api.node.cluster, set, queue),
+        let samples = local_samples(api, &object, &queue_values(&flow, &stats), query.ranges);
+        Some(SentPart {
+            stats: SentStats {
+                ready: stats.ready,
+                ready_bytes: stats.ready_bytes,
+                unsettled: stats.unsettled,
+                unsettled_bytes: stats.unsettled_bytes,
+                delayed: stats.delayed,
+                dead_letters: stats.dead_letters,
+                consumers: stats.consumers,
+                active: stats.active.map(|active| active.0),
+                retained: stats.retained,
+                replayed: stats.replayed,
+                reached_limit: stats.reached_limit.map(|limit| limit as usize),
+                limit_filled_at: stats.limit_filled_at.map(|at| at.0),
+                dead_letter_bytes: stats.dead_letter_bytes,
+            },
+            flow: SentCounters {
+                published: flow.published,
+                delivered: flow.delivered,
+                delivered_auto: flow.delivered_auto,
+                got: flow.got,
+                got_auto: flow.got_auto,
+                redelivered: flow.redelivered,
+                acked: flow.acked,
+                duplicates: flow.duplicates,
+                discarded: Some(flow.discarded.to_vec()),
+            },
+            rates: api.samples.rates(&object),
+            capacity: (capacity.available, capacity.active),
+            samples: Value::Object(samples),
+            held: partitioned && is_held(&api.node.cluster, set, queue),
             disk,
             in_transit,
             head_timestamp,
-        ]))
+        })
     };
-    rows.iter()
-        .map(|one| row(one).unwrap_or(Value::Null))
-        .collect()
+    query.rows.iter().map(row).collect()
 }
 
 /// Returns the `…_details` that have samples in `ranges`, without their rates.
@@ -399,51 +431,6 @@ fn local_samples(
             .is_some_and(|details| details.remove("rate").is_some())
     });
     all
-}
-
-fn parse_row(row: &Value) -> Option<(PartStats, Vec<f32>)> {
-    let number = |of: usize, at: usize| row.get(of)?.get(at)?.as_u64();
-    let stats = QueueStats {
-        ready: number(0, 0)?,
-        ready_bytes: number(0, 1)?,
-        unsettled: number(0, 2)?,
-        unsettled_bytes: number(0, 3)?,
-        delayed: number(0, 4)?,
-        dead_letters: number(0, 5)?,
-        consumers: u32::try_from(number(0, 6)?).ok()?,
-        active: number(0, 7).map(ConsumerId),
-        retained: number(0, 8)?,
-        replayed: number(0, 9)?,
-        reached_limit: number(0, 10)
-            .and_then(|at| leveret_core::ReachedLimit::ALL.get(at as usize).copied()),
-        limit_filled_at: number(0, 11).map(leveret_base::Timestamp),
-        dead_letter_bytes: number(0, 12)?,
-    };
-    let flow = QueueCounters {
-        published: number(1, 0)?,
-        delivered: number(1, 1)?,
-        delivered_auto: number(1, 2)?,
-        got: number(1, 3)?,
-        got_auto: number(1, 4)?,
-        redelivered: number(1, 5)?,
-        acked: number(1, 6)?,
-        duplicates: number(1, 7)?,
-        // Nodes of release 0.5.0 do not send these values.
-        discarded: std::array::from_fn(|at| row[1][8][at].as_u64().unwrap_or(0)),
-        ..QueueCounters::default()
-    };
-    let rates = row.get(2)?.as_array()?.iter();
-    let rates = rates.map(|rate| rate.as_f64().unwrap_or(0.0) as f32);
-    let capacity = ConsumerCapacity {
-        available: number(3, 0)?,
-        active: number(3, 1)?,
-    };
-    let head_timestamp = row[8].as_u64();
-    let disk = serde_json::from_value(row[6].clone()).ok()?;
-    Some((
-        (stats, flow, capacity, disk, head_timestamp),
-        rates.collect(),
-    ))
 }
 
 /// Counts the open connections on all nodes that have published to a queue.

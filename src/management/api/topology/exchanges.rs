@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
-use crate::api::message::history::{self, SampleRanges};
-use crate::api::node::node_query::NodeQuery;
+use crate::api::message::history;
+use crate::api::node::node_query::ExchangesQuery;
 use crate::api::node::peers;
 use crate::api::queue::queue_stats::{self, QueueLocation};
 use crate::api::statistics::samples::{EXCHANGE, SampledObject};
@@ -80,19 +80,14 @@ async fn render_rows(context: &Context, exchanges: &[Exchange]) -> Vec<ExchangeR
     let wanted = exchanges
         .iter()
         .map(|one| (one.vhost.to_string(), one.name.to_string()));
-    let request = NodeQuery::Exchanges {
+    let request = ExchangesQuery {
         rows: wanted.collect(),
         ranges: context.ranges,
     };
-    for (_, _, response) in peers::query_all(context, &request).await {
-        for (at, row) in rows.iter_mut().enumerate() {
-            let Some(stats) = response.get(at).filter(|stats| stats.is_object()) else {
-                continue;
-            };
-            match &mut row.message_stats {
-                Some(sum) => history::add(sum, stats),
-                None => row.message_stats = Some(stats.clone()),
-            }
+    for (.., tables) in peers::ask_all(context, request).await {
+        for (row, table) in rows.iter_mut().zip(tables) {
+            let sum = row.message_stats.get_or_insert_with(|| json!({}));
+            history::add(sum, &Value::Object(table));
         }
     }
     rows
@@ -129,7 +124,8 @@ async fn add_delayed_counts(context: &Context, exchanges: &[Exchange], rows: &mu
 }
 
 /// Returns this node's message statistics for these exchanges.
-pub fn local_stats(api: &Api, rows: &[(String, String)], ranges: SampleRanges) -> Value {
+pub fn local_stats(api: &Api, query: &ExchangesQuery) -> Vec<Map<String, Value>> {
+    let range = query.ranges.msg_rates;
     let row = |(vhost, name): &(String, String)| {
         let meters = &api.node.meters;
         let values = meters.exchange_values(vhost, name.as_bytes());
@@ -138,12 +134,9 @@ pub fn local_stats(api: &Api, rows: &[(String, String)], ranges: SampleRanges) -
             Arc::from(vhost.as_str()),
             Bytes::copy_from_slice(name.as_bytes()),
         );
-        Value::Object(
-            api.samples
-                .table(&object, &EXCHANGE, &values, ranges.msg_rates),
-        )
+        api.samples.table(&object, &EXCHANGE, &values, range)
     };
-    rows.iter().map(row).collect()
+    query.rows.iter().map(row).collect()
 }
 
 pub async fn list_all(context: &Context) -> HandlerResult {
