@@ -9,9 +9,10 @@ use leveret_base::{Clock, Timestamp, WallClock};
 use super::link::LinkDefinition;
 
 /// The state of a link.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LinkState {
     /// It is connecting.
+    #[default]
     Starting,
     /// It is connected, and forwards messages.
     Running,
@@ -32,7 +33,7 @@ impl LinkState {
 }
 
 /// A link's activity since it started on this node.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct LinkProgress {
     /// Its state.
     pub state: LinkState,
@@ -87,15 +88,9 @@ pub(crate) struct LinkStatus(Mutex<LinkProgress>);
 
 impl LinkStatus {
     pub fn new() -> Self {
-        let (state, since) = (LinkState::Starting, WallClock.now());
         Self(Mutex::new(LinkProgress {
-            state,
-            since,
-            uri: 0,
-            forwarded: 0,
-            lag: None,
-            warning: None,
-            obstacle: None,
+            since: WallClock.now(),
+            ..LinkProgress::default()
         }))
     }
 

@@ -151,10 +151,9 @@ impl MqttServer {
         access.sync().await?;
         let view = access
             .query(&MqttQuery {
-                sessions_from: None,
-                owners_on: None,
                 searches,
                 limit: limit as u32,
+                ..MqttQuery::default()
             })
             .await?;
         Ok((access, view.retained))
@@ -238,10 +237,9 @@ impl MqttServer {
             let mut next = Some(String::new());
             while let Some(first) = next {
                 let query = MqttQuery {
-                    sessions_from: None,
-                    owners_on: None,
                     searches: vec![(String::new(), first)],
                     limit: u32::MAX,
+                    ..MqttQuery::default()
                 };
                 let page = self
                     .broker

@@ -22,8 +22,9 @@ const LISTED_KEYS: [u16; 20] = [
     1, 2, 5, 6, 7, 9, 10, 11, 12, 13, 14, 15, 22, 23, 24, 25, 28, 29, 30, 31,
 ];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum HandshakeStage {
+    #[default]
     Start,
     Tuning,
     Tuned,

@@ -85,6 +85,7 @@ struct PendingRequest {
 }
 
 /// The state of one connection.
+#[derive(Default)]
 pub struct StreamSession {
     io: SessionIo,
     settings: Arc<StreamSettings>,
@@ -118,25 +119,10 @@ impl StreamSession {
     #[must_use]
     pub fn new(settings: Arc<StreamSettings>, peer: StreamPeer) -> Self {
         Self {
-            io: SessionIo::default(),
             settings,
             peer,
-            stage: HandshakeStage::Start,
-            client_properties: Vec::new(),
-            login: (String::new(), None),
             frame_bytes_max: HANDSHAKE_FRAME_BYTES_MAX,
-            takes_deliver_v2: false,
-            user: String::new(),
-            pending: None,
-            requests: VecDeque::new(),
-            publishers: BTreeMap::new(),
-            publishing: None,
-            wasted_bytes: 0,
-            unconfirmed: UnconfirmedRecords::default(),
-            subscriptions: BTreeMap::new(),
-            settlements: Vec::new(),
-            watched: BTreeSet::new(),
-            counter: 0,
+            ..Self::default()
         }
     }
 
