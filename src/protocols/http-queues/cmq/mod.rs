@@ -122,8 +122,7 @@ impl CmqCall {
         let parameters = Parameters::from_request(request)?;
         let action_name = parameters.require("Action")?;
         let Some(action) = action else {
-            let action_name: String = action_name.chars().take(80).collect();
-            let text = format!("action name {action_name} is not existed");
+            let text = format!("action name {action_name:.80} is not existed");
             return Err(CmqError::new(error::ACTION, text));
         };
         let key = queues.authenticate_cmq(request, &parameters)?;

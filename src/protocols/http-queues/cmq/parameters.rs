@@ -42,8 +42,7 @@ impl Parameters {
         let mut all = BTreeMap::new();
         for (name, value) in &request.parameters {
             if all.insert(name.clone(), value.clone()).is_some() {
-                let name: String = name.chars().take(NAME_IN_ERROR_MAX).collect();
-                return invalid(&format!("{name} stands twice"));
+                return invalid(&format!("{name:.NAME_IN_ERROR_MAX$} stands twice"));
             }
         }
         Ok(Self(all))

@@ -164,8 +164,7 @@ impl SnsCall {
     ) -> Result<Self, SnsError> {
         let Some(action) = action else {
             let action_name = request.parameter("Action").unwrap_or_default();
-            let action_name: String = action_name.chars().take(80).collect();
-            let text = format!("The action {action_name} is not valid for this web service.");
+            let text = format!("The action {action_name:.80} is not valid for this web service.");
             return Err(SnsError::new("InvalidAction", 400, text));
         };
         let via_link = request.is_unsigned() && [CONFIRM, UNSUBSCRIBE].contains(&action);

@@ -68,20 +68,16 @@ impl SnsCall {
             },
             "sms" => match self.queues.pushes.check_sms_endpoint(endpoint) {
                 Ok(()) => Ok((SubscriptionProtocol::Sms, endpoint.to_owned())),
-                Err(SmsRefused::Number) => {
-                    let endpoint: String = endpoint.chars().take(40).collect();
-                    Err(SnsError::new(
-                        "InvalidParameter",
-                        400,
-                        format!("Invalid SMS endpoint: {endpoint}"),
-                    ))
-                }
+                Err(SmsRefused::Number) => Err(SnsError::new(
+                    "InvalidParameter",
+                    400,
+                    format!("Invalid SMS endpoint: {endpoint:.40}"),
+                )),
                 Err(reason) => Err(SnsError::invalid(format!("Protocol Reason: {reason}"))),
             },
             other => {
-                let other: String = other.chars().take(40).collect();
                 let text = format!(
-                    "Protocol Reason: {other} is not supported; use http, https, sqs, email or sms"
+                    "Protocol Reason: {other:.40} is not supported; use http, https, sqs, email or sms"
                 );
                 Err(SnsError::invalid(text))
             }

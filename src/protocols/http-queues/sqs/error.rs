@@ -85,9 +85,8 @@ impl SqsError {
     /// A parameter has an invalid value.
     pub fn value(value: &str, parameter: &str, reason: &str) -> Self {
         // Truncate the value, which may be a megabyte long.
-        let truncated: String = value.chars().take(200).collect();
         let text =
-            format!("Value {truncated} for parameter {parameter} is invalid. Reason: {reason}");
+            format!("Value {value:.200} for parameter {parameter} is invalid. Reason: {reason}");
         Self::new(VALUE, text)
     }
 

@@ -222,8 +222,7 @@ fn parse_typed_value(name: &str, fields: Fields<'_>) -> Result<Attribute, SqsErr
             }
             if base == "Number" && !text.parse::<f64>().is_ok_and(f64::is_finite) {
                 return Err(invalid(&format!(
-                    "has a value that is not a number: '{}'.",
-                    text.chars().take(50).collect::<String>()
+                    "has a value that is not a number: '{text:.50}'."
                 )));
             }
             text.as_bytes().to_vec()

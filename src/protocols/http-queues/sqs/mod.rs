@@ -135,10 +135,7 @@ impl SqsCall {
     ) -> Result<Self, SqsError> {
         let Some(action) = action else {
             let text = match action_name(&request) {
-                Some(name) => format!(
-                    "The action {} is not valid for this web service.",
-                    name.chars().take(80).collect::<String>()
-                ),
+                Some(name) => format!("The action {name:.80} is not valid for this web service."),
                 None => "The request names no action.".to_owned(),
             };
             return Err(SqsError::new(error::ACTION, text));

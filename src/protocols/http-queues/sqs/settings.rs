@@ -122,11 +122,8 @@ fn invalid(name: &str) -> SqsError {
 }
 
 fn unknown(name: &str) -> SqsError {
-    let truncated: String = name.chars().take(80).collect();
-    SqsError::new(
-        error::ATTRIBUTE_NAME,
-        format!("Unknown Attribute {truncated}."),
-    )
+    let text = format!("Unknown Attribute {name:.80}.");
+    SqsError::new(error::ATTRIBUTE_NAME, text)
 }
 
 fn rule(name: &str) -> Result<&'static AttributeRule, SqsError> {

@@ -40,9 +40,9 @@ pub fn parse_visibility_change(fields: Fields<'_>) -> SettleRequest<'_> {
 fn receipt_error(handle: &str, error: BrokerError) -> SqsError {
     match error.code {
         ErrorCode::PreconditionFailed => {
-            let truncated: String = handle.chars().take(100).collect();
-            let text =
-                format!("The input receipt handle \"{truncated}\" is not a valid receipt handle.");
+            let text = format!(
+                "The input receipt handle \"{handle:.100}\" is not a valid receipt handle."
+            );
             SqsError::new(error::RECEIPT, text)
         }
         _ => error.into(),
