@@ -45,8 +45,7 @@ impl LocalChannel {
         } else {
             SettleOutcome::Requeue
         };
-        while let Some((&tag, &lease)) = self.unsettled.range(settle.tags()).next() {
-            self.unsettled.remove(&tag);
+        for (_, lease) in self.unsettled.extract_if(settle.tags(), |_, _| true) {
             Settlement::append(&mut self.settlements, lease, outcome);
         }
     }

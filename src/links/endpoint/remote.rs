@@ -295,13 +295,8 @@ impl RemoteEndpoint {
         let Some(confirms) = &mut self.inbox.confirms else {
             return;
         };
-        while self
-            .mandatory
-            .front()
-            .is_some_and(|(number, ..)| *number < confirms.first())
-        {
-            self.mandatory.pop_front();
-        }
+        let has_outcome = |(number, ..): &mut (u64, _, _)| *number < confirms.first();
+        while self.mandatory.pop_front_if(has_outcome).is_some() {}
         let number = confirms.add();
         if mandatory {
             // The copies do not keep the message's buffer alive.

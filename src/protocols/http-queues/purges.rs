@@ -18,10 +18,8 @@ pub struct RecentPurges {
 
 impl RecentPurges {
     pub fn is_recent(&mut self, queue: QueueId, now: Instant) -> bool {
-        while let Some(&(started, expired)) = self.started.front()
-            && now.duration_since(started) >= PURGE_COOLDOWN
-        {
-            self.started.pop_front();
+        let has_expired = |(started, _): &mut (Instant, _)| now - *started >= PURGE_COOLDOWN;
+        while let Some((_, expired)) = self.started.pop_front_if(has_expired) {
             self.queues.remove(&expired);
         }
         self.queues.contains(&queue)

@@ -439,15 +439,8 @@ impl StompSession {
             .subscriptions
             .get(&consumer)
             .is_some_and(|subscription| subscription.mode == AckMode::Client);
-        let covered = self
-            .unacked
-            .range(if is_cumulative { 0 } else { tag }..=tag)
-            .filter(|(_, (of, _))| *of == consumer);
-        for (tag, lease) in covered
-            .map(|(tag, (_, lease))| (*tag, *lease))
-            .collect::<Vec<_>>()
-        {
-            self.unacked.remove(&tag);
+        let tags = if is_cumulative { 0 } else { tag }..=tag;
+        for (_, (_, lease)) in self.unacked.extract_if(tags, |_, (of, _)| *of == consumer) {
             Settlement::append(settlements, lease, outcome);
         }
         Ok(())

@@ -116,8 +116,7 @@ impl ReceivingLink {
 
     pub fn settle(&mut self, settle: Settle, session: &mut ClientSession) {
         let mut runs: Vec<(u32, u32)> = Vec::new();
-        while let Some((&tag, &id)) = self.unsettled.range(settle.tags()).next() {
-            self.unsettled.remove(&tag);
+        for (_, id) in self.unsettled.extract_if(settle.tags(), |_, _| true) {
             match runs.last_mut() {
                 Some((_, last)) if last.checked_add(1) == Some(id) => *last = id,
                 _ => runs.push((id, id)),

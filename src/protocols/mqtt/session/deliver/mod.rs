@@ -391,15 +391,11 @@ impl MqttSession {
 
     /// Sends what has been waiting for stored flows, for the window, or for room in the output.
     pub(super) fn send_waiting_output(&mut self) {
-        while self
+        while let Some((_, output)) = self
             .gated
-            .front()
-            .is_some_and(|(needs_saves, _)| *needs_saves <= self.saves.stored)
+            .pop_front_if(|(needs_saves, _)| *needs_saves <= self.saves.stored)
         {
-            self.gated
-                .pop_front()
-                .into_iter()
-                .for_each(|(_, output)| self.send_gated(output));
+            self.send_gated(output);
         }
         let mut is_first = true;
         loop {

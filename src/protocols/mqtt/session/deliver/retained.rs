@@ -60,13 +60,8 @@ pub(super) struct RetainedBacklog {
 
 impl RetainedBacklog {
     fn drop_finished_scans(&mut self) {
-        while self
-            .scans
-            .front()
-            .is_some_and(|scan| scan.page.is_empty() && scan.next.is_none())
-        {
-            self.scans.pop_front();
-        }
+        let is_finished = |scan: &mut RetainedScan| scan.page.is_empty() && scan.next.is_none();
+        while self.scans.pop_front_if(is_finished).is_some() {}
     }
 }
 
