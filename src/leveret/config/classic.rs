@@ -198,13 +198,8 @@ fn is_known_application(application: &str) -> bool {
 
 /// Matches `{name, value}`, and also returns its line.
 fn pair(term: &ErlangTerm) -> Option<(&str, &ErlangTerm, usize)> {
-    match term {
-        ErlangTerm::Tuple(parts, line) => match &parts[..] {
-            [ErlangTerm::Atom(name) | ErlangTerm::Text(name), value] => {
-                Some((name.as_str(), value, *line))
-            }
-            _ => None,
-        },
+    match (term, term.tagged()?) {
+        (ErlangTerm::Tuple(_, line), (name, [value])) => Some((name, value, *line)),
         _ => None,
     }
 }

@@ -246,16 +246,10 @@ fn glob_matches(pattern: &str, name: &str) -> bool {
     if first.is_empty() && name.starts_with('.') {
         return false;
     }
-    let Some(mut rest) = name.strip_prefix(first) else {
-        return false;
-    };
-    for part in between {
-        match rest.split_once(part) {
-            Some((_, after)) => rest = after,
-            None => return false,
-        }
-    }
-    rest.ends_with(last)
+    let mut between = between.iter();
+    name.strip_prefix(first)
+        .and_then(|rest| between.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1)))
+        .is_some_and(|rest| rest.ends_with(last))
 }
 
 /// The files to read, grouped by format and in order.

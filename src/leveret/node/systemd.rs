@@ -110,11 +110,8 @@ fn abstract_address(_name: &str) -> io::Result<SocketAddr> {
 }
 
 /// Reads `CLOCK_MONOTONIC`, which systemd compares with. Unlike the uptime, it does not advance during suspend.
-fn monotonic_microseconds() -> u64 {
-    let now = clock_gettime(ClockId::Monotonic);
-    let (seconds, nanos) = (now.tv_sec, now.tv_nsec);
-    let micros = seconds * 1_000_000 + nanos / 1_000;
-    u64::try_from(micros).unwrap_or_default()
+fn monotonic_microseconds() -> u128 {
+    Duration::try_from(clock_gettime(ClockId::Monotonic)).map_or(0, |now| now.as_micros())
 }
 
 #[cfg(test)]

@@ -192,10 +192,7 @@ fn read(text: &str, redacted: String) -> Result<BrokerUri, String> {
         other => return Err(format!("unexpected URI scheme \"{other}\"")),
     };
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (authority, path) = match rest.find('/') {
-        Some(at) => (&rest[..at], &rest[at + 1..]),
-        None => (rest, ""),
-    };
+    let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
     let (login, host_port) = match authority.rsplit_once('@') {
         Some((login, host_port)) => {
             let (user, password) = login.split_once(':').unwrap_or((login, ""));

@@ -326,20 +326,12 @@ impl DefinitionParser<'_> {
         let Some(value) = self.get(key).cloned() else {
             return default;
         };
-        let known = match &value {
-            AMQPValue::LongString(text) => {
-                words.iter().find(|word| word.as_bytes() == text.as_bytes())
-            }
-            _ => None,
-        };
-        match known {
-            Some(word) => word,
-            None => {
-                let words = words.join(", ");
-                self.type_error(key, &format!("one of [{words}]"), &value);
-                default
-            }
+        let text = value.as_long_string().map(|text| text.as_bytes());
+        let known = words.iter().find(|word| text == Some(word.as_bytes()));
+        if known.is_none() {
+            self.type_error(key, &format!("one of [{}]", words.join(", ")), &value);
         }
+        known.copied().unwrap_or(default)
     }
 
     /// Returns the first of these keys that is present, with its value.

@@ -55,9 +55,7 @@ impl MetricsWriter {
     pub fn sample(&mut self, labels: &str, value: impl Display) {
         self.out.push_str(&self.family);
         if !labels.is_empty() {
-            self.out.push('{');
-            self.out.push_str(labels);
-            self.out.push('}');
+            self.out.extend(["{", labels, "}"]);
         }
         self.write(format_args!(" {value}\n"));
     }

@@ -50,13 +50,9 @@ pub fn text(out: &mut String, name: &str, text: &str) {
 
 /// Writes an element whose content is written by `inside`.
 pub fn element(out: &mut String, name: &str, inside: impl FnOnce(&mut String)) {
-    out.push('<');
-    out.push_str(name);
-    out.push('>');
+    out.extend(["<", name, ">"]);
     inside(out);
-    out.push_str("</");
-    out.push_str(name);
-    out.push('>');
+    out.extend(["</", name, ">"]);
 }
 
 #[cfg(test)]

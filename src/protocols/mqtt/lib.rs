@@ -22,7 +22,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use leveret_amqp::AMQPValue;
 use leveret_amqp::value::as_text;
 use leveret_base::{Millis, QueueId, SessionId};
 use leveret_core::Broker;
@@ -169,14 +168,8 @@ impl MqttServer {
     fn peer(&self, incoming: &IncomingConnection, is_web: bool) -> MqttPeer {
         let mapped_vhost = |parameter: &str, name: &str| {
             self.broker.topology().read(|topology| {
-                match topology.parameter_table().global(parameter)? {
-                    AMQPValue::FieldTable(vhosts) => vhosts
-                        .inner()
-                        .get(name)
-                        .and_then(as_text)
-                        .map(str::to_owned),
-                    _ => None,
-                }
+                let vhosts = topology.parameter_table().global(parameter)?;
+                as_text(vhosts.as_field_table()?.inner().get(name)?).map(str::to_owned)
             })
         };
         let name = incoming.certificate_name(None);

@@ -145,10 +145,8 @@ impl MqttSubscription {
         arguments: &FieldTable,
         mapping: TopicMapping,
     ) -> Self {
-        let options = match arguments.inner().get(OPTIONS) {
-            Some(AMQPValue::FieldTable(options)) => Some(options.inner()),
-            _ => None,
-        };
+        let options = arguments.inner().get(OPTIONS);
+        let options = options.and_then(|options| Some(options.as_field_table()?.inner()));
         let number = |name: &str| options.and_then(|options| as_int(options.get(name)?));
         let flag = |name: &str| {
             options.and_then(|options| options.get(name)) == Some(&AMQPValue::Boolean(true))

@@ -152,23 +152,17 @@ impl SigningKey {
         let shared =
             |scheme, secret| hmac::verify(&hmac::Key::new(scheme, secret), message, signed);
         let verified = match (&self.material, algorithm) {
-            (KeyMaterial::Rsa(key), "RS256") => {
-                key.verify(&signature::RSA_PKCS1_2048_8192_SHA256, message, signed)
-            }
-            (KeyMaterial::Rsa(key), "RS384") => {
-                key.verify(&signature::RSA_PKCS1_2048_8192_SHA384, message, signed)
-            }
-            (KeyMaterial::Rsa(key), "RS512") => {
-                key.verify(&signature::RSA_PKCS1_2048_8192_SHA512, message, signed)
-            }
-            (KeyMaterial::Rsa(key), "PS256") => {
-                key.verify(&signature::RSA_PSS_2048_8192_SHA256, message, signed)
-            }
-            (KeyMaterial::Rsa(key), "PS384") => {
-                key.verify(&signature::RSA_PSS_2048_8192_SHA384, message, signed)
-            }
-            (KeyMaterial::Rsa(key), "PS512") => {
-                key.verify(&signature::RSA_PSS_2048_8192_SHA512, message, signed)
+            (KeyMaterial::Rsa(key), _) => {
+                let scheme = match algorithm {
+                    "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
+                    "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
+                    "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,
+                    "PS256" => &signature::RSA_PSS_2048_8192_SHA256,
+                    "PS384" => &signature::RSA_PSS_2048_8192_SHA384,
+                    "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
+                    _ => return Err(wrong_algorithm),
+                };
+                key.verify(scheme, message, signed)
             }
             (KeyMaterial::Ecdsa(key), "ES256") => public(
                 &signature::ECDSA_P256_SHA256_FIXED as &dyn signature::VerificationAlgorithm,

@@ -50,9 +50,7 @@ fn open_for_append(path: &Path) -> io::Result<File> {
 
 /// `name.0`, `name.1`, …
 fn numbered(path: &Path, number: u32) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(format!(".{number}"));
-    name.into()
+    path.with_added_extension(number.to_string())
 }
 
 impl RotatingFile {
@@ -140,16 +138,9 @@ impl LogSinks {
     /// # Errors
     /// An I/O error.
     pub fn reopen(&self) -> io::Result<()> {
-        match &self.file {
-            Some(log) => {
-                let mut log = log.lock();
-                if log.is_at_path() {
-                    Ok(())
-                } else {
-                    log.rotate()
-                }
-            }
-            None => Ok(()),
+        match self.file.as_ref().map(|log| log.lock()) {
+            Some(mut log) if !log.is_at_path() => log.rotate(),
+            _ => Ok(()),
         }
     }
 }
