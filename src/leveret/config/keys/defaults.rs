@@ -87,8 +87,8 @@ fn define(
     Ok(None)
 }
 
-fn count(v: &str) -> Result<u64, Expected> {
-    value::number(v, 1, u64::from(u32::MAX))
+fn count<T: From<u32>>(v: &str) -> Result<T, Expected> {
+    value::number_u32(v, 1).map(T::from)
 }
 
 pub(super) static KEYS: &[ConfigKey] = &[
@@ -104,20 +104,14 @@ pub(super) static KEYS: &[ConfigKey] = &[
         "count",
         "",
         "maximum number of connections of such a vhost",
-        |d, id, v| {
-            limits(d, id).max_connections = Some(value::number_u32(v, 1)?);
-            Ok(None)
-        },
+        |d, id, v| assign(&mut limits(d, id).max_connections, Some(count(v)?)),
     ),
     set(
         "default_limits.vhosts.$id.max_queues",
         "count",
         "",
         "maximum number of queues of such a vhost",
-        |d, id, v| {
-            limits(d, id).max_queues = Some(value::number_u32(v, 1)?);
-            Ok(None)
-        },
+        |d, id, v| assign(&mut limits(d, id).max_queues, Some(count(v)?)),
     ),
     set(
         "default_policies.operator.$id.vhost_pattern",

@@ -63,8 +63,7 @@ fn set_response_header(
 }
 
 fn time_limit(field: &mut Duration, v: &str) -> Result<Remark, Expected> {
-    *field = Duration::from_millis(value::duration_ms(v, 100)?);
-    Ok(None)
+    assign(field, Duration::from_millis(value::duration_ms(v, 100)?))
 }
 
 pub(super) static TIME_LIMITS: &[ConfigKey] = &[

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::super::draft::ConfigDraft;
 use super::super::value::{self, Expected};
-use super::{ConfigKey, Effect, Remark, ignored, set, some, store, text};
+use super::{ConfigKey, Effect, Remark, assign, ignored, non_empty, set, some, store};
 use crate::config::source::decrypt_value;
 use leveret_base::erlang::ErlangTerm;
 use leveret_shovel::ShovelDefinition;
@@ -18,10 +18,7 @@ const FIXED_NAMES: &str = "bypass_pem_cache cert ciphers.$n client_renegotiation
                            secure_renegotiate versions.$n";
 
 fn path(field: &mut Option<PathBuf>, value: &str) -> Result<Remark, Expected> {
-    let mut path = String::new();
-    text(&mut path, value)?;
-    *field = Some(path.into());
-    Ok(None)
+    assign(field, Some(non_empty(value)?.into()))
 }
 
 /// As in Erlang's TLS, `cacerts` overrides `cacertfile`, whichever comes first.
@@ -52,9 +49,7 @@ fn authority(d: &mut ConfigDraft, name: &str, value: &str) -> Result<Remark, Exp
 }
 
 fn server_name(d: &mut ConfigDraft, _: &str, value: &str) -> Result<Remark, Expected> {
-    let mut name = String::new();
-    text(&mut name, value)?;
-    d.config.link_tls.set_server_name(&name);
+    d.config.link_tls.set_server_name(non_empty(value)?);
     Ok(None)
 }
 

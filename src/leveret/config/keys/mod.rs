@@ -279,11 +279,12 @@ pub fn all() -> impl Iterator<Item = &'static ConfigKey> {
 
 /// Sets `field` to a non-empty value.
 pub(super) fn text(field: &mut String, value: &str) -> Result<Remark, Expected> {
-    if value.is_empty() {
-        return Err("a non-empty value".to_owned());
-    }
-    value.clone_into(field);
-    Ok(None)
+    assign(field, non_empty(value)?.to_owned())
+}
+
+fn non_empty(value: &str) -> Result<&str, Expected> {
+    let text = (!value.is_empty()).then_some(value);
+    text.ok_or_else(|| "a non-empty value".to_owned())
 }
 
 /// Like [`text`], for an optional field.
