@@ -248,6 +248,13 @@ impl Session {
         all
     }
 
+    /// Copies what an incomplete message has of the input's buffers.
+    pub(super) fn release_input(&mut self) {
+        if let Some(channel) = self.assembling.take().and_then(|id| self.channels.get(id)) {
+            channel.content.release_input();
+        }
+    }
+
     /// Raises (`Some`, with a reason such as `low on memory`) or clears the resource alarm. A connection is blocked only once it sends
     /// content, and gets connection.blocked if it supports that.
     pub fn set_blocked(&mut self, reason: Option<&str>) {
@@ -269,11 +276,11 @@ impl Session {
     }
 
     fn handle_frame(&mut self, frame: Frame, bytes: usize) -> Result<(), Failure> {
-        if let Some(id) = self.assembling.take()
-            && !matches!(frame, Frame::Body { channel, .. } if channel == id)
-            && let Some(interrupted) = self.channels.get(id)
-        {
-            interrupted.content.release_input();
+        match frame {
+            Frame::Body { channel, .. } if self.assembling == Some(channel) => {
+                self.assembling = None
+            }
+            _ => self.release_input(),
         }
         let (channel, part) = match frame {
             Frame::Heartbeat { channel: ZERO } => return Ok(()),

@@ -10,8 +10,8 @@ use leveret_amqp::{ContentHeader, Method, ProtocolError, Publish, RawProperties,
 use leveret_base::limits::BODY_SIZE_CEILING_BYTES;
 use leveret_transport::HalfRead;
 
-/// Body frames smaller than this are joined in one buffer, except for the last.
-const SLICE_BYTES_MIN: usize = 1024;
+/// Body frames smaller than this are joined in one buffer, except for the last. Each could otherwise keep a read buffer of this size.
+const SLICE_BYTES_MIN: usize = 8 * 1024;
 
 const BASIC: u16 = 60;
 
@@ -75,7 +75,7 @@ impl Content {
         })
     }
 
-    /// Copies an incomplete body out of the input, because other frames follow it there.
+    /// Copies an incomplete body out of the input.
     pub fn release_input(&mut self) {
         if let Self::Body(partial) = self {
             partial.release_input();
@@ -263,11 +263,11 @@ mod test {
 
     #[test]
     fn small_body_frames_are_joined() {
-        let mut frames = vec![publish(), ChannelFrame::Header(header(6_000))];
-        for size in [2000, 500, 400, 0, 100, 3000] {
+        let mut frames = vec![publish(), ChannelFrame::Header(header(20_000))];
+        for size in [9000, 500, 400, 0, 7100, 3000] {
             frames.push(ChannelFrame::Body(Bytes::from(vec![7; size])));
         }
-        assert_eq!(body_part_sizes(frames), [2000, 1000, 3000]);
+        assert_eq!(body_part_sizes(frames), [9000, 8000, 3000]);
     }
 
     #[test]

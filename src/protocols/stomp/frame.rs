@@ -3,6 +3,8 @@
 //! As in RabbitMQ, the escapes of STOMP 1.2 apply in every version and frame, the first of repeated headers wins, and `content-length` is
 //! obeyed only in SEND. No byte is scanned twice, however the input is split.
 
+use std::iter::once;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use memchr::memchr;
 
@@ -66,6 +68,8 @@ pub struct StompParser {
     /// The bytes of the frame that have been taken from the input, and those in the input that have been searched.
     taken: usize,
     searched: usize,
+    /// How many of the frame's command, header names and values are no longer slices of the input.
+    copied: usize,
 }
 
 fn unescape(text: Bytes) -> Result<Bytes, StompFrameError> {
@@ -92,6 +96,19 @@ impl StompParser {
         HalfRead {
             received: self.taken + input.len(),
             expected: self.body_bytes.map_or(0, |body| self.taken + body),
+        }
+    }
+
+    /// Copies the incomplete frame's command and headers out of the input.
+    pub(crate) fn release_input(&mut self) {
+        let Some(frame) = &mut self.frame else { return };
+        let headers = frame
+            .headers
+            .iter_mut()
+            .flat_map(|(name, value)| [name, value]);
+        for text in once(&mut frame.command).chain(headers).skip(self.copied) {
+            *text = Bytes::copy_from_slice(text);
+            self.copied += 1;
         }
     }
 
@@ -261,6 +278,21 @@ mod test {
             assert!(input.len() < bytes_max);
         }
         Ok(frames)
+    }
+
+    #[test]
+    fn a_half_read_frame_releases_the_buffer_of_its_headers() {
+        let mut parser = StompParser::default();
+        for lines in ["SEND\na:1\n", "b:2\n"] {
+            let mut input = BytesMut::from(lines);
+            assert_eq!(parser.parse(&mut input, 100), Ok(None));
+            assert!(!input.try_reclaim(lines.len()));
+            parser.release_input();
+            assert!(input.try_reclaim(lines.len()));
+        }
+        let frame = parser.parse(&mut "\n\0".into(), 100).unwrap().unwrap();
+        assert_eq!(frame.command, "SEND");
+        assert_eq!(["a", "b"].map(|name| frame.text(name).unwrap()), ["1", "2"]);
     }
 
     #[test]

@@ -477,6 +477,10 @@ impl ProtocolSession for StompSession {
         match result {}
     }
 
+    fn release_input(&mut self) {
+        self.parser.release_input();
+    }
+
     fn shrink_buffers(&mut self) {
         self.steps.shrink();
     }

@@ -214,6 +214,9 @@ pub trait ProtocolSession: Frontend + Sized + 'static {
         }
     }
 
+    /// Copies the slices that an incomplete message has of the input, because the connection has replaced that buffer.
+    fn release_input(&mut self) {}
+
     /// Frees the memory that an idle session does not need.
     fn shrink_buffers(&mut self) {}
 

@@ -122,6 +122,10 @@ impl ProtocolSession for Session {
         self.end_close_wait();
     }
 
+    fn release_input(&mut self) {
+        Session::release_input(self);
+    }
+
     fn shrink_buffers(&mut self) {
         self.core.shrink_buffers();
     }

@@ -348,19 +348,19 @@ fn a_half_read_message_keeps_no_read_buffer_that_other_frames_fill() {
     );
     let interruptions = [
         (vec![], true),
-        (raw(3, 1, &[7; 2000]), true),
+        (raw(3, 1, &[7; 9000]), true),
         (raw(8, 0, b""), false),
         (raw(3, 1, b""), false),
         (publish(2), false),
-        ([publish(2), header(2, 0)].concat(), false),
+        ([publish(2), header(2, 1), raw(3, 2, b"a")].concat(), false),
     ];
     for (interruption, is_kept) in interruptions {
         let mut peer = Peer::with_channel();
         peer.open_channel(2);
-        let frames = [publish(1), header(1, 9000), raw(3, 1, &[7; 2000])];
+        let frames = [publish(1), header(1, 50_000), raw(3, 1, &[7; 9000])];
         let mut input = bytes::BytesMut::from(&frames.concat()[..]);
         peer.session.handle_input(&mut input);
         peer.bytes(&interruption);
-        assert_eq!(input.try_reclaim(2000), !is_kept, "{interruption:?}");
+        assert_eq!(input.try_reclaim(9000), !is_kept, "{interruption:?}");
     }
 }

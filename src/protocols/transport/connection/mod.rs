@@ -40,8 +40,6 @@ use crate::{
 
 /// Reading and parsing stop above this much unsent output.
 const OUTPUT_HIGH: usize = 1024 * 1024;
-/// The input behind a frame of this size is copied. It would otherwise keep the frame's buffer allocated.
-const HUGE_FRAME_BYTES: usize = 1024 * 1024;
 /// A publisher counts as sending small writes if a read returns fewer bytes than this while it has more than this many unapplied publishes.
 const SMALL_READ_BYTES: usize = 8 * 1024;
 const SMALL_READ_PUBLISHES: u64 = 16;
@@ -442,10 +440,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
         }
         let io = self.client.frontend().io();
         if io.needs_input {
-            let before = std::mem::replace(&mut io.hold.partial_bytes, self.input.len());
-            if before >= HUGE_FRAME_BYTES && self.input.len() < before {
-                self.input = BytesMut::from(&self.input[..]);
-            }
+            io.hold.partial_bytes = self.input.len();
         }
         started
     }
@@ -465,6 +460,7 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
                 self.session().io().timers.received();
                 self.client.record_read(read);
                 self.decode_websocket(wire);
+                self.traffic.record_buffer(&self.input);
                 return read;
             }
         }
@@ -502,9 +498,9 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
 
     /// Frees the buffers of a low-traffic connection between frames, so that thousands of them use little memory.
     fn release_buffers(&mut self) {
-        self.traffic.release_input(&mut self.input);
-        if let Some(upgrade) = &mut self.websocket {
-            self.traffic.release_input(&mut upgrade.decoder.received);
+        let undecoded = self.websocket.as_mut().map(|one| &mut one.decoder.received);
+        if self.traffic.release_input(&mut self.input, undecoded) {
+            self.session().release_input();
         }
         self.traffic
             .release_output(&mut self.client.frontend().io().output.bytes);

@@ -26,6 +26,8 @@ const BUFFER_CHECK_AFTER: Millis = Millis(1000);
 #[derive(Debug)]
 pub(super) struct SocketTraffic {
     read_bytes: usize,
+    /// The largest capacity of an input buffer since the input was last copied.
+    buffer_bytes: usize,
     read_since_yield: usize,
     /// The number of unread bytes in the socket at the last check.
     unread: usize,
@@ -38,6 +40,7 @@ impl SocketTraffic {
     pub fn new() -> Self {
         Self {
             read_bytes: READ_BYTES_MIN,
+            buffer_bytes: 0,
             read_since_yield: 0,
             unread: 0,
             last_event: Timestamp(0),
@@ -66,7 +69,13 @@ impl SocketTraffic {
         lend(&INPUT, input);
         let read = wire.read(input, self.read_bytes)?;
         self.record_read(read);
+        self.record_buffer(input);
         Ok(read)
+    }
+
+    /// Must follow each addition to an input buffer. Once frames are taken from it, its capacity no longer shows its size.
+    pub fn record_buffer(&mut self, input: &BytesMut) {
+        self.buffer_bytes = self.buffer_bytes.max(input.capacity());
     }
 
     fn record_read(&mut self, read: usize) {
@@ -95,12 +104,23 @@ impl SocketTraffic {
         self.unread > before || self.unread == UNREAD_COUNT_MAX
     }
 
-    /// Frees an empty input buffer, unless the client sends much at a time.
+    /// Frees empty input buffers, unless the client sends much at a time. Replaces those that are much larger than the unparsed input and
+    /// the next read, and returns whether it has. A few bytes could otherwise keep the buffer of the large frame before them.
     #[inline]
-    pub fn release_input(&self, input: &mut BytesMut) {
-        if self.read_bytes == READ_BYTES_MIN {
-            take_back(&INPUT, input);
+    pub fn release_input(
+        &mut self,
+        input: &mut BytesMut,
+        undecoded: Option<&mut BytesMut>,
+    ) -> bool {
+        let is_oversized = self.buffer_bytes > 2 * input.len() + 4 * self.read_bytes;
+        for buffer in std::iter::once(input).chain(undecoded) {
+            if is_oversized {
+                (*buffer, self.buffer_bytes) = (BytesMut::from(&buffer[..]), 0);
+            } else if self.read_bytes == READ_BYTES_MIN {
+                take_back(&INPUT, buffer);
+            }
         }
+        is_oversized
     }
 
     /// Frees an empty output buffer. A busy connection keeps a large one.
@@ -170,6 +190,28 @@ pub(super) fn write(
 #[cfg(test)]
 mod test {
     use super::*;
+
+    #[test]
+    fn the_rest_of_the_input_leaves_a_buffer_that_is_much_larger() {
+        for (capacity, rest, read_bytes, leaves) in [
+            (1_000_000, 3, READ_BYTES_MIN, true),
+            (1_000_000, 3, READ_BYTES_MAX, false),
+            (4_000_000, 100_000, READ_BYTES_MAX, true),
+            (4_000_000, 2_000_000, READ_BYTES_MIN, false),
+            (SPARE_BYTES_MAX, 3, READ_BYTES_MIN, false),
+        ] {
+            let (mut traffic, mut input) = (SocketTraffic::new(), BytesMut::zeroed(capacity));
+            traffic.read_bytes = read_bytes;
+            traffic.record_buffer(&input);
+            let frame = input.split_to(capacity - rest).freeze();
+            let has_left = traffic.release_input(&mut input, None);
+            assert_eq!(
+                (has_left, frame.is_unique(), input.len()),
+                (leaves, leaves, rest)
+            );
+            assert!(!traffic.release_input(&mut input, None));
+        }
+    }
 
     #[test]
     fn connection_becomes_quiet_a_second_after_its_traffic() {
