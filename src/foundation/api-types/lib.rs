@@ -3,6 +3,17 @@
 //! Field names, types and nulls are a released interface. The command line and the node may be of different releases, so unknown fields
 //! are ignored, and a field that an older node omits gets its default.
 
+/// Declares structs whose fields are all public and have defaults.
+macro_rules! shapes {
+    ($($(#[$doc:meta])* $name:ident { $($(#[$meta:meta])* $field:ident: $type:ty),+ })+) => {$(
+        $(#[$doc])*
+        #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+        #[cfg_attr(test, derive(ts_rs::TS))]
+        #[serde(default)]
+        pub struct $name { $($(#[$meta])* pub $field: $type),+ }
+    )+};
+}
+
 pub mod balance;
 pub mod configuration;
 pub mod control;

@@ -1,18 +1,7 @@
 //! The output of `leveret cluster status`. Nodes and broker sets are given by their IDs.
 #![allow(missing_docs, reason = "the names are those of the columns")]
 
-use serde::{Deserialize, Serialize};
-
-macro_rules! sections {
-    ($($(#[$doc:meta])* $name:ident { $($field:ident: $type:ty),+ })+) => {$(
-        $(#[$doc])*
-        #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-        #[serde(default)]
-        pub struct $name { $(pub $field: $type),+ }
-    )+};
-}
-
-sections! {
+shapes! {
     /// A node's own report has only `replicas` and `snapshots`.
     ClusterStatus {
         nodes: Vec<MemberStatus>, zones: Vec<ZoneStatus>, zoning: Option<ZoningStatus>, homes: Vec<HomeStatus>, sets: Vec<PlacementStatus>,

@@ -5,8 +5,6 @@ use std::{env, fs};
 
 use ts_rs::{Config, TS, TypeVisitor};
 
-use crate::{balance, configuration, doctor, keys, messages, overview, rows, sets, shovels, trace};
-
 const PATH: &str = "../../../compat-tests/page/api.d.ts";
 const HEADER: &str = "\
 // Generated from src/foundation/api-types by `UPDATE_TYPES=1 cargo test -p leveret-api-types`. Do not edit.
@@ -60,7 +58,7 @@ impl TypeVisitor for Declarations {
 fn web_ui_has_the_current_types() {
     let mut all = Declarations(Config::new().with_large_int("number"), BTreeMap::new());
     macro_rules! visit {
-        ($($module:ident::{$($name:ident),*}),*) => { $($(all.visit::<$module::$name>();)*)* };
+        ($($module:ident::{$($name:ident),*}),*) => { $($(all.visit::<crate::$module::$name>();)*)* };
     }
     visit! {
         rows::{QueueRow, ConnectionRow, ChannelRow, NodeRow, ExchangeRow, BindingRow, VhostRow},
