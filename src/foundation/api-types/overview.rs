@@ -1,6 +1,6 @@
-//! The overview, feature flags and deprecated features. A field without a comment has RabbitMQ's meaning.
+//! The overview, feature flags, deprecated features and logins. A field without a comment has RabbitMQ's meaning.
 //!
-//! The optional fields are absent with `disable_stats`. Serialize the overview through a [`Value`], which sorts the keys.
+//! The overview's optional fields are absent with `disable_stats`. Serialize it through a [`Value`], which sorts the keys.
 
 #![allow(missing_docs)]
 
@@ -90,6 +90,7 @@ pub struct ListenerRow {
 
 /// A feature flag of RabbitMQ, or a feature level.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct FeatureFlag {
     pub name: String,
@@ -104,6 +105,7 @@ pub struct FeatureFlag {
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct DeprecatedFeature {
     pub name: String,
@@ -112,4 +114,15 @@ pub struct DeprecatedFeature {
     pub state: String,
     pub deprecation_phase: String,
     pub provided_by: String,
+}
+
+shapes! {
+    /// The response of `GET /api/whoami`.
+    Identity {
+        name: String, tags: Vec<String>, is_internal_user: bool,
+        /// In minutes.
+        #[serde(skip_serializing_if = "Option::is_none")] #[cfg_attr(test, ts(optional))] login_session_timeout: Option<u32>
+    }
+    /// A node's authentication attempts over one protocol.
+    LoginAttempts { protocol: String, auth_attempts: u64, auth_attempts_failed: u64, auth_attempts_succeeded: u64 }
 }

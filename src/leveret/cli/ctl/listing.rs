@@ -1,5 +1,6 @@
 //! Commands that list queues, exchanges, bindings, connections, channels and consumers, with selectable columns.
 
+use leveret_api_types::overview::LoginAttempts;
 use leveret_api_types::rows::{
     BindingRow, ChannelRow, ConnectionRow, ConsumerRow, NodeRow, QueueRow,
 };
@@ -504,7 +505,8 @@ fn list_auth_attempts(call: &Invocation) -> Result<CommandOutput, CommandFailure
     call.banner(format!(
         "Listing authentication attempts for node \"{node}\" ..."
     ));
-    let rows = call.list(&api_path(&["auth", "attempts", node]))?;
+    let rows: Vec<LoginAttempts> = call.get_as(&api_path(&["auth", "attempts", node]))?;
+    let rows = rows.iter().map(|row| json!(row));
     let columns = [
         "protocol",
         "auth_attempts",

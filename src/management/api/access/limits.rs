@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::request::JsonBody;
 use crate::api::{ApiResponse, Context, HandlerResult};
+use leveret_api_types::rows::LimitRow;
 use leveret_topology::{LimitKind, SettingsCommand, Topology, User, VhostSettings};
 
 /// The names of a kind of object's limits.
@@ -103,10 +104,12 @@ pub async fn list_vhost_limits(context: &Context) -> HandlerResult {
     let mut limited = context.read_topology(limited_vhosts);
     limited.retain(|(vhost, _)| wanted.is_none_or(|wanted| wanted == vhost.as_str()));
     limited.retain(|(vhost, _)| context.can_see_vhost(vhost));
-    let rows = limited
-        .iter()
-        .map(|(vhost, value)| json!({"vhost": vhost, "value": value}));
-    context.list_response(rows.collect())
+    let rows = limited.into_iter().map(|(vhost, value)| LimitRow {
+        vhost: Some(vhost),
+        user: None,
+        value: value.into(),
+    });
+    context.list_response(rows.map(|row| json!(row)).collect())
 }
 
 pub async fn list_user_limits(context: &Context) -> HandlerResult {
@@ -127,8 +130,12 @@ fn user_limit_rows(context: &Context, wanted: Option<&str>) -> HandlerResult {
         let users = topology.user_table().users();
         let users = users.filter(|user| wanted.is_none_or(|wanted| wanted == user.name));
         let limited = users.filter(|user| !user_limits(user).is_empty());
-        let rows = limited.map(|user| json!({"user": user.name, "value": user_limits(user)}));
-        rows.collect()
+        let rows = limited.map(|user| LimitRow {
+            vhost: None,
+            user: Some(user.name.clone()),
+            value: user_limits(user).into(),
+        });
+        rows.map(|row| json!(row)).collect()
     });
     context.list_response(rows)
 }

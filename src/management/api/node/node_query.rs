@@ -18,7 +18,9 @@ use leveret_api_types::rows::{
 };
 use leveret_api_types::sets::{DiskBytes, ReplicaStatus};
 use leveret_api_types::shovels::{EndedShovel, ShovelRow};
-use leveret_api_types::{configuration::ConfigurationRow, trace::TracePage};
+use leveret_api_types::{
+    configuration::ConfigurationRow, overview::LoginAttempts, trace::TracePage,
+};
 use leveret_pubsub::push::DeliveryStats;
 
 /// A [`NodeQuery`] with its own type of response.
@@ -110,7 +112,7 @@ queries! {
     #[serde(rename = "clear auth cache")]
     ClearAuthCache: AuthCacheClear {} -> bool;
     Reset: StatisticsReset {} -> bool;
-    Attempts: AttemptsQuery { #[serde(default)] reset: bool } -> Vec<overview::LoginAttempts>;
+    Attempts: AttemptsQuery { #[serde(default)] reset: bool } -> Vec<LoginAttempts>;
     Tier: TierQuery { request: tier::TierRequest } -> tier::TierResponse;
     Configuration: ConfigurationQuery {} -> Vec<ConfigurationRow>;
 }

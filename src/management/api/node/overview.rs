@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use leveret_api_types::overview::{
-    FeatureFlag, ListenerRow, ObjectTotals, Overview, SampleRetention,
+    DeprecatedFeature, FeatureFlag, Identity, ListenerRow, LoginAttempts, ObjectTotals, Overview,
+    SampleRetention,
 };
 use leveret_api_types::rabbitmq::{ERLANG_FULL_VERSION, ERLANG_VERSION};
 use prometheus::IntCounter;
@@ -61,7 +62,7 @@ const DEPRECATED: [(&str, &str, bool); 7] = [
 ];
 
 pub async fn whoami(context: &Context) -> HandlerResult {
-    context.object_response(user_row(context, &context.caller))
+    context.object_response(json!(identity(context, &context.caller)))
 }
 
 pub async fn version(context: &Context) -> HandlerResult {
@@ -81,7 +82,7 @@ pub async fn feature_flags(context: &Context) -> HandlerResult {
 }
 
 pub async fn deprecated_features(context: &Context) -> HandlerResult {
-    context.list_response(deprecated())
+    context.list_response(deprecated().map(|row| json!(row)).collect())
 }
 
 /// Returns the deprecated features in use. Only transient non-exclusive queues are detected.
@@ -90,9 +91,8 @@ pub async fn deprecated_in_use(context: &Context) -> HandlerResult {
         let mut queues = topology.queues();
         queues.any(|queue| !queue.durable && queue.exclusive.is_none())
     });
-    let mut rows = deprecated();
-    rows.retain(|row| transient && row["name"] == "transient_nonexcl_queues");
-    context.list_response(rows)
+    let rows = deprecated().filter(|row| transient && row.name == "transient_nonexcl_queues");
+    context.list_response(rows.map(|row| json!(row)).collect())
 }
 
 /// Handles an operation that has no effect in Leveret.
@@ -158,14 +158,6 @@ pub async fn attempts_by_source(context: &Context, node: &str) -> HandlerResult 
     }
 }
 
-#[derive(Serialize, Deserialize)]
-pub struct LoginAttempts {
-    protocol: String,
-    auth_attempts: u64,
-    auth_attempts_failed: u64,
-    auth_attempts_succeeded: u64,
-}
-
 /// Returns this node's authentication attempts, and resets the counters if `reset` is set.
 pub fn local_attempts(api: &Api, reset: bool) -> Vec<LoginAttempts> {
     let read = |counter: &IntCounter| {
@@ -206,18 +198,17 @@ pub async fn login(context: &Context) -> HandlerResult {
     };
     Ok(ApiResponse::Json(json!({
         "token": {"type": kind, "value": value},
-        "user": user_row(context, &user_info),
+        "user": identity(context, &user_info),
     })))
 }
 
-fn user_row(context: &Context, user_info: &ApiUser) -> Value {
-    let is_internal = user_info.operator || user_info.principal.is_internal();
-    let mut row =
-        json!({"name": user_info.name, "tags": user_info.tags, "is_internal_user": is_internal});
-    if let Some(minutes) = context.api.options.front.session_minutes {
-        row["login_session_timeout"] = json!(minutes);
+fn identity(context: &Context, user: &ApiUser) -> Identity {
+    Identity {
+        name: user.name.clone(),
+        tags: user.tags.clone(),
+        is_internal_user: user.operator || user.principal.is_internal(),
+        login_session_timeout: context.api.options.front.session_minutes,
     }
-    row
 }
 
 /// Enables a feature flag, or `all` of them. Only feature levels can be disabled, until an upgrade is complete.
@@ -265,18 +256,15 @@ fn features(context: &Context) -> Vec<FeatureFlag> {
     rows
 }
 
-fn deprecated() -> Vec<Value> {
-    let feature = |(name, phase, permitted): &(&str, &str, bool)| {
-        json!({
-            "name": name,
-            "desc": "",
-            "deprecation_phase": phase,
-            "doc_url": "",
-            "provided_by": "rabbit",
-            "state": if *permitted { "permitted" } else { "denied" },
-        })
+fn deprecated() -> impl Iterator<Item = DeprecatedFeature> {
+    let feature = |(name, phase, permitted): (&str, &str, bool)| DeprecatedFeature {
+        name: name.to_owned(),
+        deprecation_phase: phase.to_owned(),
+        provided_by: "rabbit".to_owned(),
+        state: if permitted { "permitted" } else { "denied" }.to_owned(),
+        ..DeprecatedFeature::default()
     };
-    DEPRECATED.iter().map(feature).collect()
+    DEPRECATED.into_iter().map(feature)
 }
 
 /// Returns the exchange types, for the overview and the node list.
