@@ -22,6 +22,7 @@ pub mod keys;
 pub mod login_test;
 pub mod messages;
 pub mod migration;
+pub mod node;
 pub mod overview;
 pub mod rabbitmq;
 pub mod rows;

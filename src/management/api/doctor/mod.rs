@@ -42,6 +42,7 @@ pub use self::trends::Trends;
 use crate::api::web::error::ApiError;
 use crate::api::{Api, ApiResponse, Context, HandlerResult, leads};
 use leveret_api_types::doctor::{DoctorReport, OutageSummary};
+use leveret_api_types::node::OutageCounts;
 use leveret_api_types::shovels::ShovelRowState;
 use leveret_base::{Clock, ClusterLevel, NodeId, SetId, WallClock};
 use leveret_control::peer::control::{PeerRequest, PeerResponse};
@@ -163,10 +164,11 @@ pub async fn get_outage(context: &Context) -> HandlerResult {
         context.node().cluster.peers_by_name(),
         context.api.doctor.leaderless_sets(),
     );
-    Ok(ApiResponse::Json(json!({
-        "unreachable_nodes": peers.values().flatten().count(),
-        "sets_without_leader": leaderless.iter().filter(|set| **set != SetId::TOPOLOGY).count(),
-        "topology_has_leader": !leaderless.contains(&SetId::TOPOLOGY),
+    let sets = leaderless.iter().filter(|set| **set != SetId::TOPOLOGY);
+    Ok(ApiResponse::Json(json!(OutageCounts {
+        unreachable_nodes: peers.values().flatten().count(),
+        sets_without_leader: sets.count(),
+        topology_has_leader: !leaderless.contains(&SetId::TOPOLOGY),
     })))
 }
 

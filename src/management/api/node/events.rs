@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -21,6 +20,7 @@ use super::node_query::{EventsQuery, NodeQuery, Query};
 use crate::api::web::error::ApiError;
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use crate::recent::{RecentBuffer, RecentCursor, RecentItems};
+use leveret_api_types::node::{ClusterEvent, EventPage};
 use leveret_base::{Clock, NodeId, SetId, WallClock};
 use leveret_control::format_sets;
 use leveret_core::deadline::allow_wait;
@@ -35,19 +35,6 @@ const WAIT_MAX: u64 = 30;
 const STREAM_MAX: Duration = Duration::from_secs(600);
 /// Interval of keep-alive comments, which detect clients that have disconnected.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-
-/// A change in the cluster's state.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ClusterEvent {
-    /// Milliseconds since the epoch.
-    time: u64,
-    /// `node`, `alarm`, `leader` or `policy`.
-    kind: String,
-    /// The subject of the event.
-    about: String,
-    /// The description of the change.
-    what: String,
-}
 
 /// The events that this node has recorded.
 #[derive(Debug)]
@@ -292,10 +279,10 @@ pub async fn get_events(context: &Context) -> HandlerResult {
             () = api.node.supervisor.stopping() => {}
         }
     }
-    Ok(ApiResponse::Json(json!({
-        "items": news.items,
-        "next": news.cursor.to_string(),
-        "missed": news.missed,
+    Ok(ApiResponse::Json(json!(EventPage {
+        items: news.items,
+        next: news.cursor.to_string(),
+        missed: news.missed,
     })))
 }
 

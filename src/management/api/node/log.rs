@@ -17,6 +17,7 @@ use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use crate::host::{ProcessCommand, ProcessError};
 use crate::recent::RecentCursor;
 use crate::tail::TailLine;
+use leveret_api_types::node::{LogPage, LogRow};
 use leveret_core::deadline::allow_wait;
 
 const DEFAULT_COUNT: u64 = 200;
@@ -26,14 +27,6 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const POLL_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Log levels, least severe first.
 const LEVELS: [&str; 4] = ["debug", "info", "warning", "error"];
-
-/// The response of `GET /api/leveret/log`, and a node's response to a [`LogQuery`].
-#[derive(Serialize, Deserialize)]
-pub struct LogPage {
-    items: Vec<Value>,
-    next: String,
-    missed: u64,
-}
 
 /// The result of a change of the log level. On failure, `refused` gives the reason.
 #[derive(Serialize, Deserialize)]
@@ -111,7 +104,8 @@ pub async fn local_lines(api: &Api, query: &LogQuery) -> LogPage {
         if !news.items.is_empty() || Instant::now() >= deadline || wakeup.await.is_err() {
             let items = news.items.iter().map(|line| {
                 let LogLine { level, text } = parse_line(&line.text);
-                json!({"time": line.at.0, "level": level, "text": text})
+                let time = line.at.0;
+                LogRow { time, level, text }
             });
             return LogPage {
                 items: items.collect(),

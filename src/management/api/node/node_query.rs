@@ -10,9 +10,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
 
 use super::peers::ClientFilter;
-use super::{events, health, log, overview, tier};
+use super::{health, log, overview, tier};
 use crate::api::message::{history::SampleRanges, peek::PartResponse};
 use crate::api::{access::vhosts::NodeVhosts, doctor::MemberReport, web::auth::UserOrigin};
+use leveret_api_types::node::{ClusterEvent, LogPage};
 use leveret_api_types::rows::{
     ChannelRow, ConnectionRow, ConsumerRow, FederationLinkRow, NodeReport,
 };
@@ -78,9 +79,9 @@ queries! {
     Subscriptions: SubscriptionsQuery { rows: Vec<(String, String, u64)> } -> Vec<Option<DeliveryStats>>;
     Alarms: AlarmsQuery {} -> Vec<health::AlarmRow>;
     Replicas: ReplicasQuery {} -> Vec<ReplicaStatus>;
-    Events: EventsQuery {} -> Vec<events::ClusterEvent>;
+    Events: EventsQuery {} -> Vec<ClusterEvent>;
     /// The fields are the parameters of `GET /api/leveret/log`.
-    Log: LogQuery { level: String, text: Option<String>, count: u64, after: Option<String>, wait_ms: u64 } -> log::LogPage;
+    Log: LogQuery { level: String, text: Option<String>, count: u64, after: Option<String>, wait_ms: u64 } -> LogPage;
     #[serde(rename = "log level")]
     LogLevel: LogLevelChange { level: Option<String> } -> log::LevelResult;
     /// `threshold` is the number of seconds after which a queue counts as stalled. Nodes of 0.5.0 name it `patience`.

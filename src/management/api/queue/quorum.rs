@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use crate::api::web::error::ApiError;
 use crate::api::{Context, HandlerResult};
+use leveret_api_types::node::QuorumMember;
 use leveret_topology::QueueRecord;
 
 pub async fn status(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
@@ -47,17 +48,17 @@ fn rows(context: &Context, record: &QueueRecord) -> Vec<Value> {
                 .find(|(node, _)| *node == id)
                 .and_then(|(_, last)| *last),
         };
-        json!({
-            "Node Name": names.get(id),
-            "Raft State": state,
-            "Membership": "voter",
-            "Last Log Index": last,
-            "Last Written": last,
-            "Last Applied": metrics.applied.filter(|_| is_local),
-            "Commit Index": metrics.committed.filter(|_| is_local),
-            "Snapshot Index": metrics.snapshot.filter(|_| is_local),
-            "Term": metrics.term,
-            "Machine Version": 1,
+        json!(QuorumMember {
+            node: names.get(id).cloned(),
+            state: state.to_owned(),
+            membership: "voter".to_owned(),
+            term: metrics.term,
+            last_log: last,
+            last_written: last,
+            applied: metrics.applied.filter(|_| is_local),
+            committed: metrics.committed.filter(|_| is_local),
+            snapshot: metrics.snapshot.filter(|_| is_local),
+            machine_version: 1,
         })
     });
     members.collect()
