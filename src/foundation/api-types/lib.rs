@@ -24,6 +24,7 @@ pub mod messages;
 pub mod migration;
 pub mod node;
 pub mod overview;
+pub mod protocols;
 pub mod rabbitmq;
 pub mod rows;
 pub mod sets;

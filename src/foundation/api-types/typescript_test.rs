@@ -68,6 +68,7 @@ fn web_ui_has_the_current_types() {
         keys::{AccessKeyRow, CreatedAccessKey}, sets::{SetStatus}, shovels::{ShovelRow, RunningShovel, EndedShovel},
         rows::{LimitRow}, overview::{FeatureFlag, DeprecatedFeature, Identity},
         node::{LogPage, EventPage, OutageCounts, QuorumMember},
+        protocols::{TopicRow, SubscriptionRow, MqttSessionRow, MqttSessionDetails, RetainedRow, RetainedDetails},
         messages::{MessagePage, MessageRow}, overview::{Overview}, trace::{TracePage}
     }
     let current = HEADER.to_owned() + &all.1.into_values().collect::<String>();

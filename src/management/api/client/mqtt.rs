@@ -1,35 +1,47 @@
 //! MQTT sessions, their subscriptions, and retained messages.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::api::message::messages::{PayloadFormat, encode_payload, properties_json};
 use crate::api::web::error::require_found;
 use crate::api::web::list;
 use crate::api::{ApiError, ApiResponse, Context, HandlerResult};
 use leveret_amqp::RawProperties;
+use leveret_api_types::protocols::{
+    MqttSessionDetails, MqttSessionRow, MqttSubscriptionRow, MqttWillRow, RetainedDetails,
+    RetainedRow,
+};
 use leveret_mqtt::{MqttServer, RetainedView, SessionView};
 
-fn session_row(mqtt: &MqttServer, session: &SessionView) -> Value {
-    json!({
-        "vhost": session.key.0,
-        "name": session.key.1,
-        "state": if session.node.is_some() { "connected" } else { "disconnected" },
-        "node": session.node,
-        "expiry_interval_ms": session.expiry.map(|expiry| expiry.0),
-        "expires_at": session.expires_at.map(|at| at.0),
-        "will": session.will.as_ref().map(|will| json!({"topic": will.message.topic, "retain": will.retain, "delay_ms": will.delay.0})),
-        "subscription_count": mqtt.subscriptions(&session.key).len(),
-    })
+fn session_row(mqtt: &MqttServer, session: SessionView) -> MqttSessionRow {
+    let state = session
+        .node
+        .as_ref()
+        .map_or("disconnected", |_| "connected");
+    MqttSessionRow {
+        subscription_count: mqtt.subscriptions(&session.key).len(),
+        vhost: session.key.0,
+        name: session.key.1,
+        state: state.to_owned(),
+        node: session.node,
+        expiry_interval_ms: session.expiry.map(|expiry| expiry.0),
+        expires_at: session.expires_at.map(|at| at.0),
+        will: session.will.map(|will| MqttWillRow {
+            topic: will.message.topic.clone(),
+            retain: will.retain,
+            delay_ms: will.delay.0,
+        }),
+    }
 }
 
-fn retained_row(vhost: &str, retained: &RetainedView) -> Value {
-    json!({
-        "vhost": vhost,
-        "name": &*retained.topic,
-        "qos": retained.qos,
-        "payload_bytes": retained.body_bytes,
-        "expires_at": retained.expires_at.map(|at| at.0),
-    })
+fn retained_row(vhost: &str, retained: &RetainedView) -> RetainedRow {
+    RetainedRow {
+        vhost: vhost.to_owned(),
+        name: retained.topic.to_string(),
+        qos: retained.qos,
+        payload_bytes: retained.body_bytes,
+        expires_at: retained.expires_at.map(|at| at.0),
+    }
 }
 
 /// Fails if the shard of a client ID or a topic is known to have no quorum.
@@ -52,7 +64,7 @@ pub async fn list_sessions(context: &Context) -> HandlerResult {
         &context.request,
         all,
         |session| (&session.key.0, &session.key.1),
-        |session| session_row(mqtt, &session),
+        |session| json!(session_row(mqtt, session)),
     )
     .await
 }
@@ -61,12 +73,16 @@ pub async fn get_session(context: &Context, vhost: &str, client_id: &str) -> Han
     check_quorum(context, vhost, client_id)?;
     let (mqtt, key) = (&context.api.mqtt, (vhost.to_owned(), client_id.to_owned()));
     let session = mqtt.session(&key).await?.ok_or_else(ApiError::not_found)?;
-    let mut row = session_row(mqtt, &session);
     let subscriptions = mqtt.subscriptions(&key).into_iter();
-    row["subscriptions"] = subscriptions
-        .map(|one| json!({"filter": one.filter, "qos": one.qos, "queue": one.queue}))
-        .collect();
-    context.object_response(row)
+    let subscriptions = subscriptions.map(|one| MqttSubscriptionRow {
+        filter: one.filter,
+        qos: one.qos,
+        queue: one.queue,
+    });
+    context.object_response(json!(MqttSessionDetails {
+        row: session_row(mqtt, session),
+        subscriptions: subscriptions.collect(),
+    }))
 }
 
 pub async fn delete_session(context: &Context, vhost: &str, client_id: &str) -> HandlerResult {
@@ -104,7 +120,7 @@ pub async fn list_retained(context: &Context) -> HandlerResult {
         &context.request,
         all,
         |(vhost, retained)| (vhost, &retained.topic),
-        |(vhost, retained)| retained_row(&vhost, &retained),
+        |(vhost, retained)| json!(retained_row(&vhost, &retained)),
     )
     .await
 }
@@ -117,12 +133,13 @@ pub async fn get_retained(context: &Context, vhost: &str, topic: &str) -> Handle
         .retained(vhost, topic)
         .await?
         .ok_or_else(ApiError::not_found)?;
-    let mut row = retained_row(vhost, &retained);
     let (payload, encoding) = encode_payload(&message.body, PayloadFormat::default());
-    row["payload"] = payload.into();
-    row["payload_encoding"] = encoding.into();
-    row["properties"] = properties_json(&RawProperties(message.properties));
-    context.object_response(row)
+    context.object_response(json!(RetainedDetails {
+        row: retained_row(vhost, &retained),
+        payload,
+        payload_encoding: encoding.to_owned(),
+        properties: properties_json(&RawProperties(message.properties)),
+    }))
 }
 
 pub async fn delete_retained(context: &Context, vhost: &str, topic: &str) -> HandlerResult {

@@ -12,6 +12,7 @@ use crate::api::queue::queue_stats::{self, QueueLocation, QueueSummary};
 use crate::api::web::error::ApiError;
 use crate::api::web::list;
 use crate::api::{Api, Context, HandlerResult};
+use leveret_api_types::protocols::{SubscriptionRow, TopicRow};
 use leveret_api_types::rows::QueueSubscription;
 use leveret_base::Timestamp;
 use leveret_pubsub::push::DeliveryStats;
@@ -48,16 +49,16 @@ fn find_subscriptions(context: &Context, vhost: &str, prefix: &str) -> Vec<Liste
 }
 
 fn topic_row(context: &Context, vhost: &str, topic: &Topic) -> Value {
-    json!({
-        "name": topic.name,
-        "vhost": vhost,
-        "routing": topic.routing.word(),
-        "fifo": topic.is_fifo(),
-        "max_message_size": topic.size_max,
-        "tags": topic.tags,
-        "owner": topic.owner,
-        "created_at": known_time(topic.created),
-        "subscriptions": find_subscriptions(context, vhost, &format!("{}/", topic.name)).len(),
+    json!(TopicRow {
+        name: topic.name.clone(),
+        vhost: vhost.to_owned(),
+        routing: topic.routing.word().to_owned(),
+        fifo: topic.is_fifo(),
+        max_message_size: topic.size_max,
+        tags: topic.tags.clone(),
+        owner: topic.owner.clone(),
+        created_at: known_time(topic.created),
+        subscriptions: find_subscriptions(context, vhost, &format!("{}/", topic.name)).len(),
     })
 }
 
@@ -185,27 +186,31 @@ fn subscription_row(
         (false, None) => "active",
     };
     let backlog = backlog.map(|summary| summary.stats);
-    json!({
-        "name": record.name,
-        "topic": record.topic,
-        "vhost": listed.vhost,
-        "state": state,
-        "protocol": record.protocol.word(),
-        "endpoint": record.redacted_endpoint(),
-        "format": record.format.word(),
-        "retry": record.retry.word(),
-        "filter_tags": record.filter_tags,
-        "binding_keys": record.binding_keys,
-        "filter_policy": record.filter_policy,
-        "filter_policy_scope": if record.filters_body { "body" } else { "attributes" },
-        "dead_letter_queue": record.dead_letter_queue,
-        "owner": record.owner,
-        "created_at": known_time(record.created),
-        "queue": record.has_queue.then(|| record.queue_name()),
-        "messages": backlog.map(|stats| stats.ready + stats.unsettled),
-        "messages_ready": backlog.map(|stats| stats.ready),
-        "messages_unacknowledged": backlog.map(|stats| stats.unsettled),
-        "delivery_stats": record.has_queue.then_some(stats),
+    let scope = match record.filters_body {
+        true => "body",
+        false => "attributes",
+    };
+    json!(SubscriptionRow {
+        name: record.name.clone(),
+        topic: record.topic.clone(),
+        vhost: listed.vhost.clone(),
+        state: state.to_owned(),
+        protocol: record.protocol.word().to_owned(),
+        endpoint: record.redacted_endpoint(),
+        format: record.format.word().to_owned(),
+        retry: record.retry.word().to_owned(),
+        filter_tags: record.filter_tags.clone(),
+        binding_keys: record.binding_keys.clone(),
+        filter_policy: record.filter_policy.clone(),
+        filter_policy_scope: scope.to_owned(),
+        dead_letter_queue: record.dead_letter_queue.clone(),
+        owner: record.owner.clone(),
+        created_at: known_time(record.created),
+        queue: record.has_queue.then(|| record.queue_name()),
+        delivery_stats: json!(record.has_queue.then_some(stats)),
+        messages: backlog.map(|stats| stats.ready + stats.unsettled),
+        messages_ready: backlog.map(|stats| stats.ready),
+        messages_unacknowledged: backlog.map(|stats| stats.unsettled),
     })
 }
 
