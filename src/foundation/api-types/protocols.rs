@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+use crate::rows::QueueName;
+
 shapes! {
     TopicRow {
         name: String, vhost: String, routing: String, fifo: bool, max_message_size: Option<u64>, tags: BTreeMap<String, String>,
@@ -29,4 +31,17 @@ shapes! {
     /// `name` is the topic.
     RetainedRow { vhost: String, name: String, qos: u8, payload_bytes: u32, expires_at: Option<u64> }
     RetainedDetails { #[serde(flatten)] row: RetainedRow, payload: String, payload_encoding: String, properties: Value }
+
+    /// The fields that stream publishers and stream consumers share.
+    StreamMember { stream: String, queue: QueueName, node: String, connection_details: StreamConnection }
+    StreamConnection { name: String, user: String, node: String, peer_host: String, peer_port: u16 }
+    StreamPublisherRow {
+        #[serde(flatten)] member: StreamMember, publisher_id: u8, reference: String, published: u64, confirmed: u64, errored: u64
+    }
+    StreamConsumerRow {
+        #[serde(flatten)] member: StreamMember, subscription_id: u8, credits: u64, consumed: u64, offset: u64, offset_lag: u64,
+        active: bool, activity_status: String, properties: Value
+    }
+    /// A stream's stored offsets and the last publishing IDs of its publishers, by reference.
+    StreamTracking { offsets: BTreeMap<String, u64>, writers: BTreeMap<String, u64> }
 }

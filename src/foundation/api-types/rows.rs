@@ -298,7 +298,7 @@ pub struct ConsumerRow {
     pub ack_rate: Option<f64>,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct QueueName {
@@ -317,26 +317,6 @@ pub struct ConsumerChannel {
     pub peer_host: String,
     pub peer_port: u16,
     pub number: u16,
-}
-
-/// The fields of a stream publisher or consumer that the command line interprets. The stream protocol supplies the whole row.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub struct StreamMember {
-    pub node: String,
-    pub connection_details: ConnectionName,
-    pub stream: String,
-    pub active: bool,
-    pub activity_status: String,
-    pub properties: Value,
-}
-
-/// A stream's stored offsets and the last publishing IDs of its publishers, by reference.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct StreamTracking {
-    pub offsets: BTreeMap<String, u64>,
-    pub writers: BTreeMap<String, u64>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

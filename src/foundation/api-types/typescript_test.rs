@@ -69,6 +69,7 @@ fn web_ui_has_the_current_types() {
         rows::{LimitRow}, overview::{FeatureFlag, DeprecatedFeature, Identity},
         node::{LogPage, EventPage, OutageCounts, QuorumMember},
         protocols::{TopicRow, SubscriptionRow, MqttSessionRow, MqttSessionDetails, RetainedRow, RetainedDetails},
+        protocols::{StreamMember, StreamPublisherRow, StreamConsumerRow, StreamTracking},
         messages::{MessagePage, MessageRow}, overview::{Overview}, trace::{TracePage}
     }
     let current = HEADER.to_owned() + &all.1.into_values().collect::<String>();

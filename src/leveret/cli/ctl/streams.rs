@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use leveret::config::value;
-use leveret_api_types::rows::{BindingRow, ConnectionRow, StreamMember, StreamTracking};
+use leveret_api_types::protocols::{StreamConsumerRow, StreamMember, StreamTracking};
+use leveret_api_types::rows::{BindingRow, ConnectionRow};
 use serde_json::{Map, Value, json};
 
 use super::call::{Invocation, decode_body};
@@ -225,8 +226,6 @@ fn members(call: &Invocation, kind: &str) -> Result<Vec<Value>, CommandFailure> 
     derive_columns(call, &path, |member: StreamMember, row| {
         row["connection_pid"] = pid(&member.node, &member.connection_details.name, 0);
         row["connection_name"] = member.connection_details.name.into();
-        let state = if member.active { "active" } else { "waiting" };
-        row["state"] = format!("{state} (connected)").into();
         for counter in ["published", "confirmed", "errored", "consumed"] {
             row[format!("messages_{counter}")] = row[counter].clone();
         }
@@ -246,11 +245,13 @@ fn list_consumers(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 /// Returns the consumers of each group, by stream and name.
 fn groups(call: &Invocation) -> Result<BTreeMap<[String; 2], Vec<Value>>, CommandFailure> {
     let mut groups = BTreeMap::<_, Vec<_>>::new();
-    for row in members(call, "consumers")? {
-        let member: StreamMember = decode_body(&row)?;
-        if member.activity_status != "up" {
-            let name = member.properties["name"].as_str().unwrap_or_default();
-            let key = [member.stream, name.to_owned()];
+    for mut row in members(call, "consumers")? {
+        let consumer: StreamConsumerRow = decode_body(&row)?;
+        if consumer.activity_status != "up" {
+            let state = if consumer.active { "active" } else { "waiting" };
+            row["state"] = format!("{state} (connected)").into();
+            let name = consumer.properties["name"].as_str().unwrap_or_default();
+            let key = [consumer.member.stream, name.to_owned()];
             groups.entry(key).or_default().push(row);
         }
     }
@@ -263,7 +264,7 @@ fn list_groups(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     for ([stream, reference], consumers) in groups(call)? {
         let path = api_path(&["queues", call.vhost(), &stream, "bindings"]);
         let bindings: Vec<BindingRow> = call.get_as(&path)?;
-        let first: StreamMember = decode_body(&consumers[0])?;
+        let first: StreamConsumerRow = decode_body(&consumers[0])?;
         let super_stream = &first.properties["super-stream"];
         let binding = bindings.iter().find(|row| *super_stream == row.source);
         let index = binding

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use serde_json::{Map, Value, json};
+use serde::Deserialize;
+use serde_json::{Value, json};
 
 use super::{channels, connections};
 use crate::api::message::history::SampleRanges;
@@ -11,7 +12,10 @@ use crate::api::node::peers::{self, ClientFilter, ClientKind};
 use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::json::{self as values, elements};
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
-use leveret_api_types::rows::StreamTracking;
+use leveret_api_types::protocols::{
+    StreamConnection, StreamConsumerRow, StreamMember, StreamPublisherRow, StreamTracking,
+};
+use leveret_api_types::rows::QueueName;
 use leveret_client::ChannelRequest;
 use leveret_core::{StreamQuery, TrackingAction, TrackingResult};
 use leveret_stream::{SUPER_STREAM_PARTITIONS_MAX, SuperStream};
@@ -129,18 +133,26 @@ pub async fn connection(context: &Context, _vhost: &str, name: &str) -> HandlerR
 
 /// Returns a connection's `publishers` or `consumers`, each with its queue and its connection.
 fn members(found: &Value, kind: &str) -> Vec<Value> {
-    let connection = &found["connection"];
-    let summary: Map<_, _> = ["name", "user", "node", "peer_host", "peer_port"]
-        .map(|key| (key.to_owned(), connection[key].clone()))
-        .into_iter()
-        .collect();
-    let mut rows: Vec<Value> = elements(&found["details"][kind]).cloned().collect();
-    for row in &mut rows {
-        row["queue"] = json!({"name": row["stream"], "vhost": connection["vhost"]});
-        (row["connection_details"], row["node"]) =
-            (summary.clone().into(), connection["node"].clone());
-    }
-    rows
+    let connection = StreamConnection::deserialize(&found["connection"]).unwrap_or_default();
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let row = |fields: &Value| {
+        let member = StreamMember {
+            stream: text(&fields["stream"]),
+            queue: QueueName {
+                name: text(&fields["stream"]),
+                vhost: text(&found["connection"]["vhost"]),
+            },
+            node: connection.node.clone(),
+            connection_details: connection.clone(),
+        };
+        if kind == "publishers" {
+            let row = StreamPublisherRow::deserialize(fields).ok()?;
+            return Some(json!(StreamPublisherRow { member, ..row }));
+        }
+        let row = StreamConsumerRow::deserialize(fields).ok()?;
+        Some(json!(StreamConsumerRow { member, ..row }))
+    };
+    elements(&found["details"][kind]).filter_map(row).collect()
 }
 
 /// `GET stream/connections/VHOST/NAME/publishers` and `…/consumers`
