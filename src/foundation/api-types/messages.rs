@@ -1,4 +1,4 @@
-//! The responses that get, browse and rewind messages. All times are in milliseconds since the Unix epoch.
+//! The responses that get, browse, change and rewind messages. All times are in milliseconds since the Unix epoch.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -89,8 +89,18 @@ pub struct ChangedMessages {
     pub messages: u64,
 }
 
+shapes! {
+    /// The response to `POST /api/leveret/queues/VHOST/QUEUE/messages`. It names each message as the request did.
+    #[allow(missing_docs)]
+    MessageActionResult { done: u64, missing: Vec<Value>, kept: Vec<KeptMessage> }
+    /// A message that stays in the queue, because the action failed.
+    #[allow(missing_docs)]
+    KeptMessage { message: Value, reason: String }
+}
+
 /// The response to `POST /api/leveret/queues/VHOST/QUEUE/rewind`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 #[serde(default)]
 pub struct RewindResult {
     /// The number of messages that are ready again, or that an undo removed.
@@ -105,11 +115,13 @@ pub struct RewindResult {
     pub dry_run: bool,
     /// Present if the request copies the messages instead of rewinding the queue.
     #[serde(flatten)]
+    #[cfg_attr(test, ts(skip))]
     pub copy: Option<RewindCopy>,
 }
 
 /// The copy that a rewind request started.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(ts_rs::TS))]
 pub struct RewindCopy {
     /// The name of the shovel that copies the messages.
     pub shovel: String,

@@ -28,6 +28,7 @@ fn flattened(row: &str) -> &'static str {
             " & NodeProcess & Sampled<'fd_used' | 'sockets_used' | 'proc_used' | 'mem_used' | 'disk_free'>"
         }
         "VhostRow" => " & Sampled<'messages' | 'messages_ready' | 'messages_unacknowledged'>",
+        "RewindResult" => " & RewindCopy",
         // The web UI reads the fields of a state without testing for the state.
         "ShovelRow" => " & Partial<RunningShovel> & { reason?: string }",
         _ => "",
@@ -70,6 +71,7 @@ fn web_ui_has_the_current_types() {
         node::{LogPage, EventPage, OutageCounts, QuorumMember},
         protocols::{TopicRow, SubscriptionRow, MqttSessionRow, MqttSessionDetails, RetainedRow, RetainedDetails},
         protocols::{StreamMember, StreamPublisherRow, StreamConsumerRow, StreamTracking},
+        messages::{MessageActionResult, RewindResult, RewindCopy},
         messages::{MessagePage, MessageRow}, overview::{Overview}, trace::{TracePage}
     }
     let current = HEADER.to_owned() + &all.1.into_values().collect::<String>();

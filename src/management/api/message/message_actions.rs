@@ -11,6 +11,7 @@ use crate::api::topology::exchanges::{self, name_from_path};
 use crate::api::web::error::ApiError;
 use crate::api::web::request::JsonBody;
 use crate::api::{ApiResponse, Context, HandlerResult};
+use leveret_api_types::messages::{KeptMessage, MessageActionResult};
 use leveret_base::{Position, SetId};
 use leveret_core::{MessageLocation, PickAction, PickOutcome};
 use leveret_topology::QueueRecord;
@@ -40,19 +41,18 @@ pub async fn apply_action(context: &Context, vhost: &str, queue: &str) -> Handle
         check_available(context, &record, set)?;
     }
     let picked = direct.pick(queue, &locations, &action).await?;
-    let (mut done, mut not_found, mut kept) = (0, Vec::new(), Vec::new());
+    let mut result = MessageActionResult::default();
     for (message, picked) in messages.iter().zip(picked) {
         match picked {
-            PickOutcome::Done => done += 1,
-            PickOutcome::Missing => not_found.push(message.clone()),
-            PickOutcome::Requeued(reason) => {
-                kept.push(json!({"message": message, "reason": reason}))
-            }
+            PickOutcome::Done => result.done += 1,
+            PickOutcome::Missing => result.missing.push(message.clone()),
+            PickOutcome::Requeued(reason) => result.kept.push(KeptMessage {
+                message: message.clone(),
+                reason: reason.to_owned(),
+            }),
         }
     }
-    Ok(ApiResponse::Json(
-        json!({"done": done, "missing": not_found, "kept": kept}),
-    ))
+    Ok(ApiResponse::Json(json!(result)))
 }
 
 fn parse_action(context: &Context, vhost: &str, body: &JsonBody) -> Result<PickAction, ApiError> {
