@@ -144,10 +144,9 @@ fn objects(topology: &Topology, vhost: Option<&str>) -> Map<String, Value> {
             },
         })
     });
-    let parameters = policies::parameter_rows(topology);
-    let parameters = parameters
-        .into_iter()
-        .filter(|row| row["vhost"].as_str().is_some_and(in_scope));
+    let mut parameters = policies::all_parameters(topology);
+    parameters.retain(|row| in_scope(&row.vhost));
+    let parameters = parameters.iter().map(|row| json!(row));
     let lists: [(&str, Vec<Value>); 5] = [
         ("queues", queues.collect()),
         ("exchanges", exchanges.collect()),

@@ -187,7 +187,7 @@ pub async fn await_in_effect(context: &Context) {
 }
 
 /// Returns all runtime parameters, including virtual host limits.
-fn all_parameters(topology: &Topology) -> Vec<ParameterRow> {
+pub fn all_parameters(topology: &Topology) -> Vec<ParameterRow> {
     let row = |component: &str, vhost: &str, name: &str, value: Value| ParameterRow {
         component: component.to_owned(),
         vhost: vhost.to_owned(),
@@ -204,11 +204,6 @@ fn all_parameters(topology: &Topology) -> Vec<ParameterRow> {
     let limited = limits::limited_vhosts(topology).into_iter();
     let limits = limited.map(|(vhost, value)| row("vhost-limits", &vhost, "limits", value.into()));
     stored.chain(limits).collect()
-}
-
-/// Renders all runtime parameters, for definitions.
-pub fn parameter_rows(topology: &Topology) -> Vec<Value> {
-    Vec::from_iter(all_parameters(topology).iter().map(|row| json!(row)))
 }
 
 /// Returns the parameters that match the component, virtual host and name in the path, as far as the path specifies them.
