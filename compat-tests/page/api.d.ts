@@ -109,6 +109,8 @@ message_count?: number | null, };
 
 type ChannelRow = { name: string, vhost: string, user: string, user_who_performed_action: string, node: string, state: string, number: number, connection_details: ConnectionName, confirm: boolean, transactional: boolean, prefetch_count: number, global_prefetch_count: number, consumer_count: number, messages_uncommitted: number, acks_uncommitted: number, messages_unacknowledged: number, messages_unconfirmed: number, pending_raft_commands: number, cached_segments: number, reductions: number, reductions_details: Rate, message_stats: { [key in string]: JsonValue }, consumer_details?: Array<ConsumerRow> | null, publishes?: Array<JsonValue> | null, deliveries?: Array<JsonValue> | null, };
 
+type ClusterEvent = { time: number, kind: string, about: string, what: string, };
+
 type ConfigurationRow = {
 /**
  * The key.
@@ -211,6 +213,8 @@ time: number,
  */
 text: string, };
 
+type DeprecatedFeature = { name: string, desc: string, doc_url: string, state: string, deprecation_phase: string, provided_by: string, };
+
 type DiskBytes = {
 /**
  * The space of the messages that are still needed.
@@ -281,7 +285,11 @@ forwarded: number,
  */
 skipped: number, };
 
+type EventPage = { items: Array<ClusterEvent>, next: string, missed: number, };
+
 type ExchangeRow = { name: string, vhost: string, type: string, durable: boolean, auto_delete: boolean, internal: boolean, arguments: JsonValue, policy?: string | null, message_stats?: JsonValue | null, messages_delayed?: number | null, incoming?: Array<JsonValue> | null, outgoing?: Array<JsonValue> | null, };
+
+type FeatureFlag = { name: string, desc: string, doc_url: string, state: string, stability: string, require_level: string, experiment_level: string, callbacks: Array<string>, provided_by: string, };
 
 type FederationLinkRow = { id: string, node: string, vhost: string, type: string, upstream: string, uri: string, status: string, timestamp: string, forwarded: number,
 /**
@@ -313,7 +321,23 @@ action: string, };
 
 type FindingKind = "majority" | "node" | "disk" | "memory" | "certificate" | "consumer" | "queue" | "connection" | "release" | "voters" | "shovel" | "subscription" | "placement" | "federation" | "setting" | "authentication" | "divergence" | "bucket" | "other";
 
+type GlobalParameterRow = { name: string, value: JsonValue, };
+
+type Identity = { name: string, tags: Array<string>, is_internal_user: boolean,
+/**
+ * In minutes.
+ */
+login_session_timeout?: number, };
+
+type KeptMessage = { message: JsonValue, reason: string, };
+
+type LimitRow = { vhost?: string | null, user?: string | null, value: JsonValue, };
+
 type ListenerRow = { node: string, protocol: string, ip_address: string, port: number, socket_opts: JsonValue, tls: boolean, };
+
+type LogPage = { items: Array<LogRow>, next: string, missed: number, };
+
+type LogRow = { time: number, level: string, text: string, };
 
 type MemberStatus = {
 /**
@@ -345,6 +369,8 @@ last_applied: number | null,
  */
 log_bytes: number | null, };
 
+type MessageActionResult = { done: number, missing: Array<JsonValue>, kept: Array<KeptMessage>, };
+
 type MessagePage = {
 /**
  * The messages.
@@ -368,6 +394,14 @@ type MessageRow = { exchange: string, routing_key: string, redelivered: boolean,
  * Absent for a browsed message.
  */
 message_count?: number | null, };
+
+type MqttSessionDetails = { subscriptions: Array<MqttSubscriptionRow>, vhost: string, name: string, state: string, node: string | null, expiry_interval_ms: number | null, expires_at: number | null, will: MqttWillRow | null, subscription_count: number, };
+
+type MqttSessionRow = { vhost: string, name: string, state: string, node: string | null, expiry_interval_ms: number | null, expires_at: number | null, will: MqttWillRow | null, subscription_count: number, };
+
+type MqttSubscriptionRow = { filter: string, qos: number, queue: string, };
+
+type MqttWillRow = { topic: string, retain: boolean, delay_ms: number, };
 
 type NodeLoad = {
 /**
@@ -397,6 +431,8 @@ memory?: JsonValue | null, } & NodeProcess & Sampled<'fd_used' | 'sockets_used' 
 
 type ObjectTotals = { connections: number, queues: number, exchanges: number, channels?: number | null, consumers?: number | null, };
 
+type OutageCounts = { unreachable_nodes: number, sets_without_leader: number, topology_has_leader: boolean, };
+
 type OutageSummary = {
 /**
  * The unreachable nodes, and the Raft groups that have no quorum.
@@ -424,6 +460,8 @@ listeners: Array<ListenerRow>,
  * Empty in the same cases as `listeners`.
  */
 contexts: Array<JsonValue>, message_stats?: JsonValue | null, churn_rates?: JsonValue | null, queue_totals?: JsonValue | null, statistics_db_event_queue?: number | null, };
+
+type ParameterRow = { component: string, vhost: string, name: string, value: JsonValue, };
 
 type Partition = {
 /**
@@ -511,9 +549,51 @@ delivery_limit?: JsonValue | null, open_files?: { [key in string]: JsonValue } |
 
 type QueueSubscription = { topic: string, name: string, };
 
+type QuorumMember = { "Node Name": string | null, "Raft State": string, Membership: string, Term: number, "Last Log Index": number | null, "Last Written": number | null, "Last Applied": number | null, "Commit Index": number | null, "Snapshot Index": number | null, "Machine Version": number, };
+
 type Rate = { rate: number, };
 
 type Remaining = number | string;
+
+type RetainedDetails = { payload: string, payload_encoding: string, properties: JsonValue, vhost: string, name: string, qos: number, payload_bytes: number, expires_at: number | null, };
+
+type RetainedRow = { vhost: string, name: string, qos: number, payload_bytes: number, expires_at: number | null, };
+
+type RewindCopy = {
+/**
+ * The name of the shovel that copies the messages.
+ */
+shovel: string,
+/**
+ * The number of retained messages that it examines.
+ */
+messages_retained: number,
+/**
+ * The time from which it examines them.
+ */
+kept_since: number, };
+
+type RewindResult = {
+/**
+ * The number of messages that are ready again, or that an undo removed.
+ */
+messages: number,
+/**
+ * The total size of their bodies.
+ */
+message_bytes: number,
+/**
+ * The publish time of the oldest of them.
+ */
+first_published_at: number | null,
+/**
+ * The publish time of the newest of them.
+ */
+last_published_at: number | null,
+/**
+ * Whether the request only reported its effect.
+ */
+dry_run: boolean, } & RewindCopy;
 
 type RunningShovel = {
 /**
@@ -689,7 +769,21 @@ type: string, } & ({ "state": "running" } & RunningShovel | { "state": "terminat
  */
 reason: string, } | { "state": "starting" }) & Partial<RunningShovel> & { reason?: string };
 
+type StreamConnection = { name: string, user: string, node: string, peer_host: string, peer_port: number, };
+
+type StreamConsumerRow = { subscription_id: number, credits: number, consumed: number, offset: number, offset_lag: number, active: boolean, activity_status: string, properties: JsonValue, stream: string, queue: QueueName, node: string, connection_details: StreamConnection, };
+
+type StreamMember = { stream: string, queue: QueueName, node: string, connection_details: StreamConnection, };
+
+type StreamPublisherRow = { publisher_id: number, reference: string, published: number, confirmed: number, errored: number, stream: string, queue: QueueName, node: string, connection_details: StreamConnection, };
+
+type StreamTracking = { offsets: { [key in string]: number }, writers: { [key in string]: number }, };
+
+type SubscriptionRow = { name: string, topic: string, vhost: string, state: string, protocol: string, endpoint: string, format: string, retry: string, filter_tags: Array<string>, binding_keys: Array<string>, filter_policy: string | null, filter_policy_scope: string, dead_letter_queue: string | null, owner: string, created_at: number | null, queue: string | null, delivery_stats: JsonValue, messages: number | null, messages_ready: number | null, messages_unacknowledged: number | null, };
+
 type TopicPermissionRow = { user: string, vhost: string, exchange: string, write: string, read: string, };
+
+type TopicRow = { name: string, vhost: string, routing: string, fifo: boolean, max_message_size: number | null, tags: { [key in string]: string }, owner: string, created_at: number | null, subscriptions: number, };
 
 type TraceEvent = {
 /**

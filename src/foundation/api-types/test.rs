@@ -8,6 +8,7 @@ use crate::configuration::ConfigurationRow;
 use crate::control::{ErrorBody, ListenerCertificates, MessageSizeBucket, NodeStatus, Phase};
 use crate::keys::CreatedAccessKey;
 use crate::messages::{MessagePage, RewindResult};
+use crate::protocols::StreamConsumerRow;
 use crate::rows::FederationLinkRow;
 use crate::sets::{ReplicaStatus, SetStatus};
 use crate::shovels::{ShovelRow, ShovelRowState};
@@ -204,4 +205,17 @@ fn migrated_queue_state_keeps_its_text() {
         assert_eq!(sent, text);
         assert_eq!(serde_json::from_value::<QueueState>(sent).ok(), Some(state));
     }
+}
+
+#[test]
+fn stream_consumer_is_read_from_the_table_of_the_protocol() {
+    let table = json!({
+        "subscription_id": 255, "stream": "s", "credits": 1, "consumed": 2, "offset": 3, "offset_lag": 4, "active": true,
+        "activity_status": "up", "properties": {"name": "group"},
+    });
+    let mut row = json!(serde_json::from_value::<StreamConsumerRow>(table.clone()).unwrap());
+    for added in ["queue", "node", "connection_details"] {
+        assert!(row.as_object_mut().unwrap().remove(added).is_some());
+    }
+    assert_eq!(row, table);
 }

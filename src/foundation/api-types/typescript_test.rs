@@ -64,15 +64,13 @@ fn web_ui_has_the_current_types() {
     visit! {
         rows::{QueueRow, ConnectionRow, ChannelRow, NodeRow, ExchangeRow, BindingRow, VhostRow},
         rows::{QueueReplicas, QueueCounts, QueueStatistics, QueueConsumerTags, QueueDetails, NodeProcess},
-        rows::{UserRow, PermissionRow, TopicPermissionRow, PolicyRow, ParameterRow, GlobalParameterRow, FederationLinkRow},
+        rows::{UserRow, PermissionRow, TopicPermissionRow, PolicyRow, ParameterRow, GlobalParameterRow, FederationLinkRow, LimitRow},
         balance::{BalanceReport}, configuration::{ConfigurationRow}, doctor::{DoctorReport},
         keys::{AccessKeyRow, CreatedAccessKey}, sets::{SetStatus}, shovels::{ShovelRow, RunningShovel, EndedShovel},
-        rows::{LimitRow}, overview::{FeatureFlag, DeprecatedFeature, Identity},
-        node::{LogPage, EventPage, OutageCounts, QuorumMember},
+        messages::{MessagePage, MessageRow, MessageActionResult, RewindResult, RewindCopy}, trace::{TracePage},
+        overview::{Overview, FeatureFlag, DeprecatedFeature, Identity}, node::{LogPage, EventPage, OutageCounts, QuorumMember},
         protocols::{TopicRow, SubscriptionRow, MqttSessionRow, MqttSessionDetails, RetainedRow, RetainedDetails},
-        protocols::{StreamMember, StreamPublisherRow, StreamConsumerRow, StreamTracking},
-        messages::{MessageActionResult, RewindResult, RewindCopy},
-        messages::{MessagePage, MessageRow}, overview::{Overview}, trace::{TracePage}
+        protocols::{StreamMember, StreamPublisherRow, StreamConsumerRow, StreamTracking}
     }
     let current = HEADER.to_owned() + &all.1.into_values().collect::<String>();
     if env::var_os("UPDATE_TYPES").is_some() {
