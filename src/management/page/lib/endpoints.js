@@ -25,7 +25,7 @@ export const withoutEmpty = (values) => Object.fromEntries(Object.entries(values
  * Creates a runtime parameter. It fails if the name is taken, because the API would replace the existing parameter.
  * @param {import('./page.js').Page} page
  * @param {string} label what the error message calls the parameter: `Shovel`
- * @param {{ component: string, vhost: string, name: string, value: unknown }} parameter
+ * @param {ParameterRow} parameter
  */
 export async function createParameter(page, label, parameter) {
   const { component, vhost, name } = parameter;

@@ -21,13 +21,14 @@ export function eventPoller(page, onEvents) {
   let events = [];
 
   async function read() {
+    /** @type {EventPage | null} */
     const response = page.leveret ? await page.api.maybe('leveret/events', { after: next }) : null;
     if (response) {
       next = response.next;
-      const found = response.items.map((/** @type {any} */ one) => ({ at: one.time, kind: one.kind, what: `${one.about}: ${one.what}` }));
+      const found = response.items.map((one) => ({ at: one.time, kind: one.kind, what: `${one.about}: ${one.what}` }));
       // A restarted node repeats the events that it received from its peers.
       const known = new Set(events.map((one) => JSON.stringify(one)));
-      const fresh = found.filter((/** @type {ChartEvent} */ one) => !known.has(JSON.stringify(one)));
+      const fresh = found.filter((one) => !known.has(JSON.stringify(one)));
       events = [...events, ...fresh].slice(-MAX_EVENTS);
     } else {
       // Other brokers report only the uptime of each node.

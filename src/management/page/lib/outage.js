@@ -176,7 +176,7 @@ export const outage = (nodes, sets) => outageEntry(findOutage(nodes, sets));
 
 /**
  * Renders the line above every page, or nothing while the cluster is healthy.
- * @param {{ unreachable_nodes: number, sets_without_leader: number, topology_has_leader: boolean }} summary from `leveret/outage`
+ * @param {OutageCounts} summary
  */
 export function outageBanner(summary) {
   const { unreachable_nodes: nodes, sets_without_leader: sets, topology_has_leader: topology } = summary;

@@ -81,7 +81,7 @@ const GRANTED_BY = {
   administrator: ['administrator'],
 };
 
-/** @param {{ name: string, tags: string[] | string, is_internal_user?: boolean }} identity @returns {User} */
+/** @param {Omit<Identity, 'tags'> & { tags: string[] | string }} identity @returns {User} */
 export function userOf(identity) {
   const tags = Array.isArray(identity.tags) ? identity.tags : identity.tags.split(',');
   const isInternal = identity.is_internal_user !== false;

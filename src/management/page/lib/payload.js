@@ -15,7 +15,9 @@ const FORMATS = [
   ['base64', 'Base64'],
 ];
 
-/** @param {MessageRow} message @returns {Uint8Array<ArrayBuffer>} */
+/** @typedef {MessageRow | RetainedDetails} Payload a message with its body */
+
+/** @param {Payload} message @returns {Uint8Array<ArrayBuffer>} */
 export const bytesOf = ({ payload, payload_encoding: encoding }) =>
   encoding === 'base64' ? Uint8Array.from(atob(payload), (char) => char.charCodeAt(0)) : new TextEncoder().encode(payload);
 
@@ -41,7 +43,7 @@ const AMQP_VALUE = [0x00, 0x53, 0x77];
 /** The size of the length field after the type codes `str8-utf8` and `str32-utf8`. @type {Record<number, number>} */
 const STRING_LENGTH_BYTES = { 0xa1: 1, 0xb1: 4 };
 
-/** The UTF-8 bytes of an AMQP 1.0 string body, which may be truncated, or null for any other body. @param {MessageRow} message */
+/** The UTF-8 bytes of an AMQP 1.0 string body, which may be truncated, or null for any other body. @param {Payload} message */
 export function amqp10String(message) {
   if (message.properties?.type !== 'amqp-1.0') return null;
   const bytes = bytesOf(message);
@@ -116,7 +118,7 @@ let preferredFormat = '';
 
 /**
  * Shows a payload in the most suitable format, unless the user has chosen another.
- * @param {MessageRow} message
+ * @param {Payload} message
  * @param {import('./dom.js').Child} tools
  */
 export async function payloadView(message, tools) {

@@ -24,6 +24,7 @@ export function selectionActions(page, { vhost, name, reload }) {
    */
   async function act(items, request, done) {
     const messages = items.map(({ set, position }) => ({ set, position }));
+    /** @type {MessageActionResult} */
     const response = await page.api.post(path`leveret/queues/${vhost}/${name}/messages`, { ...request, messages });
     reload();
     if (response.done > 0) toast(`${plural(response.done, 'message')} ${done}.`);

@@ -80,6 +80,7 @@ function showRefusedToken(error, isNewToken) {
 /** Loads the user's identity and starts the session. Throws if the broker rejects the credentials. */
 async function startSession() {
   const api = new Api();
+  /** @type {Identity} */
   const identity = await api.get('whoami');
   await login.limit(identity.login_session_timeout);
   const [overview, vhosts] = await Promise.all([api.get('overview'), vhostNames(api)]);

@@ -7,22 +7,22 @@ import { notLoaded } from './secondary.js';
 import { table } from './table.js';
 
 /** @typedef {import('./page.js').Page} Page */
-/** @typedef {import('./table.js').Column<any>} Column Stream clients have no generated row type. */
+/** @import { Column } from './table.js' */
 
 /** @param {Page} page */
 export const supportsStreamProtocol = (page) =>
   page.leveret || Boolean(page.overview.listeners?.some((one) => one.protocol.startsWith('stream')));
 
-/** @type {Column} */
+/** @type {Column<StreamMember>} */
 const STREAM_COLUMN = { id: 'queue.name', label: 'Stream', show: ({ queue }) => link(to.queue(queue.vhost, queue.name), queue.name) };
-/** @type {Column} */
+/** @type {Column<StreamMember>} */
 const CONNECTION_COLUMN = {
   id: 'connection_details.name',
   label: 'Connection',
   show: ({ connection_details: { name } }) => link(to.connection(name), name),
 };
 
-/** @type {Column[]} */
+/** @type {Column<StreamPublisherRow>[]} */
 const PUBLISHER_COLUMNS = [
   { id: 'publisher_id', label: 'ID', number: true },
   { id: 'reference', label: 'Reference', title: 'The name under which the stream deduplicates the publisher’s messages' },
@@ -31,7 +31,7 @@ const PUBLISHER_COLUMNS = [
   { id: 'errored', label: 'Errored', number: true },
 ];
 
-/** @type {Column[]} */
+/** @type {Column<StreamConsumerRow>[]} */
 const CONSUMER_COLUMNS = [
   { id: 'subscription_id', label: 'ID', number: true },
   { id: 'consumed', label: 'Consumed', number: true },
@@ -47,7 +47,7 @@ const CONSUMER_COLUMNS = [
   { id: 'properties', label: 'Properties', fixed: false, show: (one) => args(one.properties) },
 ];
 
-/** @param {string} id @param {string} title @param {ReturnType<typeof table>} list @param {unknown[] | undefined} rows */
+/** @template Row @param {string} id @param {string} title @param {ReturnType<typeof table<Row>>} list @param {Row[] | undefined} rows */
 const listSection = (id, title, list, rows) => section(id, title, rows ? list.show(rows) : notLoaded(), { count: rows?.length });
 
 /**
@@ -55,18 +55,21 @@ const listSection = (id, title, list, rows) => section(id, title, rows ? list.sh
  * @param {Page} page @param {'connection' | 'queue'} owner the kind of page that shows them
  */
 function clientSections(page, owner) {
-  /** @param {string} kind @param {Column[]} columns */
+  /**
+   * @template {StreamMember & Partial<StreamPublisherRow & StreamConsumerRow>} Row
+   * @param {string} kind @param {Column<Row>[]} columns
+   */
   const list = (kind, columns) =>
     table(page, {
       id: `${owner}-stream-${kind}`,
       label: `stream ${kind}`,
       search: false,
-      key: (one) => `${one.connection_details.name} ${one.publisher_id ?? one.subscription_id}`,
+      key: (/** @type {Row} */ one) => `${one.connection_details.name} ${one.publisher_id ?? one.subscription_id}`,
       columns: [owner === 'queue' ? CONNECTION_COLUMN : STREAM_COLUMN, ...columns],
       empty: empty(`No ${kind} use this ${owner === 'queue' ? 'stream over the stream protocol' : 'connection'}.`),
     });
   const lists = { publishers: list('publishers', PUBLISHER_COLUMNS), consumers: list('consumers', CONSUMER_COLUMNS) };
-  return (/** @type {unknown[] | undefined} */ publishers, /** @type {unknown[] | undefined} */ consumers) => [
+  return (/** @type {StreamPublisherRow[] | undefined} */ publishers, /** @type {StreamConsumerRow[] | undefined} */ consumers) => [
     listSection(`${owner}-stream-publishers`, 'Stream publishers', lists.publishers, publishers),
     listSection(`${owner}-stream-consumers`, 'Stream consumers', lists.consumers, consumers),
   ];
@@ -82,7 +85,7 @@ export function streamConnectionSections(page) {
   };
 }
 
-/** @param {Page} page @param {string} at the API path of the stream's tracking @param {any[]} offsets */
+/** @param {Page} page @param {string} at the API path of the stream's tracking @param {{ name: string }[]} offsets */
 async function resetOffsets(page, at, offsets) {
   const subject = offsets.length === 1 ? `the offset of ${offsets[0].name}` : plural(offsets.length, 'offset');
   const text =
@@ -129,12 +132,12 @@ export function streamSections(page, vhost, name) {
     empty: empty('No publisher has used deduplication.'),
   });
   const loadConsumers = async () =>
-    (await page.api.get(path`stream/consumers/${vhost}`)).filter((/** @type {{ queue: QueueName }} */ one) => one.queue.name === name);
+    (await page.api.get(path`stream/consumers/${vhost}`)).filter((/** @type {StreamConsumerRow} */ one) => one.queue.name === name);
   return async () => {
     const [publishers, consumers, tracking] = await Promise.all([
       page.secondary('stream publishers', () => page.api.get(path`stream/publishers/${vhost}/${name}`)),
       page.secondary('stream consumers', loadConsumers),
-      page.secondary('stored offsets', () => page.api.get(at)),
+      page.secondary('stored offsets', () => /** @type {Promise<StreamTracking>} */ (page.api.get(at))),
     ]);
     return [
       show(publishers, consumers),

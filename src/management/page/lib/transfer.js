@@ -78,7 +78,7 @@ export function trackTransfer(page, vhost, shovel) {
       page.api.get(path`parameters/shovel/${vhost}`),
       page.user.can('monitoring') ? page.secondary('shovel status', () => page.api.get(path`shovels/${vhost}`)) : [],
     ]);
-    const found = shovels.find((/** @type {any} */ one) => one.name === shovel);
+    const found = shovels.find((/** @type {ParameterRow} */ one) => one.name === shovel);
     if (!found) return { running: false, ran, summary: await loadSummary(), shown: false };
     ran = true;
     clearTimeout(timer);

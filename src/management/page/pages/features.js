@@ -18,11 +18,11 @@ export default {
   routes: { '#/feature-flags': flags, '#/deprecated-features': deprecated },
 };
 
-/** Links to a feature's documentation, if the broker provides a URL. @param {any} feature */
+/** Links to a feature's documentation, if the broker provides a URL. @param {FeatureFlag | DeprecatedFeature} feature */
 const docsLink = ({ doc_url: url }) =>
   /^https?:/.test(url ?? '') && h('a', { href: url, target: '_blank', rel: 'noreferrer' }, 'Documentation');
 
-/** @param {any} flag */
+/** @param {FeatureFlag} flag */
 const isDisabled = (flag) => flag.state === 'disabled';
 
 /** @param {Page} page */
@@ -30,7 +30,7 @@ function flags(page) {
   const list = table(page, {
     id: 'feature-flags',
     label: 'feature flags',
-    key: (flag) => flag.name,
+    key: (/** @type {FeatureFlag} */ flag) => flag.name,
     columns: [
       { id: 'name', label: 'Name' },
       {
@@ -57,7 +57,7 @@ function flags(page) {
     ],
   });
 
-  /** @param {any[]} chosen */
+  /** @param {FeatureFlag[]} chosen */
   async function enable(chosen) {
     const text = [
       h('p', chosen.map((flag) => flag.name).join(', ')),
@@ -74,8 +74,9 @@ function flags(page) {
   }
 
   return async () => {
+    /** @type {FeatureFlag[]} */
     const all = await page.api.get('feature-flags');
-    const stable = all.filter((/** @type {any} */ flag) => isDisabled(flag) && flag.stability !== 'experimental');
+    const stable = all.filter((flag) => isDisabled(flag) && flag.stability !== 'experimental');
     return [
       h('h1', 'Feature Flags'),
       stable.length > 0
@@ -115,7 +116,7 @@ function deprecated(page) {
   const list = table(page, {
     id: 'deprecated-features',
     label: 'deprecated features',
-    key: (feature) => feature.name,
+    key: (/** @type {DeprecatedFeature} */ feature) => feature.name,
     columns: [
       { id: 'name', label: 'Name' },
       {
@@ -137,7 +138,7 @@ function deprecated(page) {
   return async () => {
     // RabbitMQ before 3.13 has neither endpoint.
     const [all, now] = await Promise.all([page.api.maybe('deprecated-features'), page.api.maybe('deprecated-features/used')]);
-    used = new Set((now ?? []).map((/** @type {any} */ one) => one.name));
+    used = new Set((now ?? []).map((/** @type {DeprecatedFeature} */ one) => one.name));
     return [
       h('h1', 'Deprecated Features'),
       used.size > 0 &&

@@ -114,7 +114,7 @@ function status(page) {
 
 /** @param {Page} page */
 function upstreams(page) {
-  /** @param {any[]} chosen */
+  /** @param {ParameterRow[]} chosen */
   const remove = async (chosen) => {
     const action = `Delete ${plural(chosen.length, 'upstream')}`;
     const message = [h('p', chosen.map((row) => row.name).join(', ')), h('p', DELETE_WARNING)];

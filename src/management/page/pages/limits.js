@@ -11,6 +11,7 @@ import { table } from '../lib/table.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
 /** @typedef {import('../lib/limits.js').Kind} Kind */
+/** @typedef {LimitRow & Record<Kind, string>} Row Only the field that the list's kind names is present. */
 
 /** @type {import('../lib/page.js').PageModule} */
 export default {
@@ -37,7 +38,7 @@ function limitsPage(page) {
 function limitSection(page, kind, label) {
   const admin = page.user.can('administrator');
   const noun = kind === 'vhost' ? 'virtual host' : 'user';
-  /** @param {any} row */
+  /** @param {Row} row */
   const clear = async (row) => {
     const text = `These limits will be removed from ${row[kind]}: ${describeLimits(kind, row.value)}.`;
     if (!(await confirm({ title: `Clear the limits of ${row[kind]}?`, text, action: 'Clear limits' }))) return;
@@ -50,7 +51,7 @@ function limitSection(page, kind, label) {
     id: `${kind}-limits`,
     label: `${noun}s`,
     search: false,
-    key: (row) => row[kind],
+    key: (/** @type {Row} */ row) => row[kind],
     columns: [
       { id: kind, label, show: (row) => (admin ? link(`#/${path`${`${kind}s`}/${row[kind]}`}`, row[kind]) : row[kind]) },
       ...LIMITS[kind].map(([key, title]) => ({
@@ -67,7 +68,7 @@ function limitSection(page, kind, label) {
               title: 'Actions',
               fixed: false,
               value: () => '',
-              show: (/** @type {any} */ row) =>
+              show: (/** @type {Row} */ row) =>
                 h(
                   'span',
                   { class: 'buttons' },
@@ -88,7 +89,7 @@ function limitSection(page, kind, label) {
     ),
   });
   const add = admin && addLimitForm(page, kind, label);
-  /** @param {any[]} rows */
+  /** @param {Row[]} rows */
   return (rows) => [
     list.show(rows),
     add &&

@@ -6,7 +6,7 @@ import { date, number, plural } from '../lib/format.js';
 import { badge, download, empty } from '../lib/components.js';
 
 /** @typedef {import('../lib/page.js').Page} Page */
-/** @typedef {{ id: number, time: number, level: string, text: string }} Line */
+/** @typedef {LogRow & { id: number }} Line */
 
 /** @type {import('../lib/page.js').PageModule} */
 export default {
@@ -36,11 +36,11 @@ function log(page) {
   const list = element(h('ol'));
   const scroller = element(h('div', { class: 'log', tabindex: 0, role: 'log', 'aria-live': 'off', 'aria-label': 'Log lines' }, list));
 
-  /** @param {any} response */
+  /** @param {LogPage} response */
   function append(response) {
     next = response.next;
     missed += response.missed ?? 0;
-    lines = [...lines, ...response.items.map((/** @type {any} */ line) => ({ ...line, id: (count += 1) }))].slice(-LINES_MAX);
+    lines = [...lines, ...response.items.map((line) => ({ ...line, id: (count += 1) }))].slice(-LINES_MAX);
     failure = '';
   }
 

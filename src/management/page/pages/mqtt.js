@@ -23,23 +23,27 @@ export default {
 
 const NAMES_SHOWN = 8;
 
-/** @typedef {{ noun: string, effect: string, address: (row: any) => string }} Kind */
+/** @template Row @typedef {{ noun: string, effect: string, address: (row: Row) => string }} Kind */
 
-/** @type {Kind} */
+/** @type {Kind<{ vhost: string, name: string } | Page['params']>} */
 const SESSION = {
   noun: 'session',
   effect: 'A session loses its subscriptions and all its queued messages. Its client is disconnected, and its will is published.',
   address: (row) => path`leveret/mqtt/sessions/${row.vhost}/${row.name}`,
 };
 
-/** @type {Kind} */
+/** @type {Kind<{ vhost: string, name: string } | Page['params']>} */
 const RETAINED = {
   noun: 'retained message',
   effect: 'New subscribers no longer receive a deleted message. Current subscribers are not notified.',
   address: (row) => path`leveret/mqtt/retained/${row.vhost}/${row.name}`,
 };
 
-/** Deletes objects after a confirmation. @param {Page} page @param {Kind} kind @param {any[]} rows */
+/**
+ * Deletes objects after a confirmation.
+ * @template {{ name?: string, filter?: string }} Row
+ * @param {Page} page @param {Kind<Row>} kind @param {Row[]} rows
+ */
 async function remove(page, kind, rows) {
   const action = `Delete ${plural(rows.length, kind.noun)}`;
   const text = [
@@ -55,7 +59,10 @@ async function remove(page, kind, rows) {
   );
 }
 
-/** @param {Page} page @param {Kind} kind @returns {import('../lib/table.js').Action<any>[]} */
+/**
+ * @template {{ name?: string, filter?: string }} Row
+ * @param {Page} page @param {Kind<Row>} kind @returns {import('../lib/table.js').Action<Row>[]}
+ */
 const deletion = (page, kind) =>
   page.user.can('administrator') ? [{ label: 'Delete', danger: true, run: (rows) => remove(page, kind, rows) }] : [];
 
@@ -76,10 +83,10 @@ const staleLists = (outage) =>
 const staleSubscriptions = (outage) =>
   outage?.topology && staleNotice('The subscriptions may be out of date.', [link('#/sets', 'The topology'), ' has no leader.']);
 
-/** A session still names its node after that node has become unreachable. @param {any} row @param {Outage} outage */
-const stateName = (row, outage) => (outage?.down.includes(row.node) ? 'unknown' : row.state);
+/** A session still names its node after that node has become unreachable. @param {MqttSessionRow} row @param {Outage} outage */
+const stateName = (row, outage) => (outage?.down.some((name) => name === row.node) ? 'unknown' : row.state);
 
-/** @param {any} row @param {Outage} outage */
+/** @param {MqttSessionRow} row @param {Outage} outage */
 function state(row, outage) {
   const name = stateName(row, outage);
   if (name === 'unknown') return badge(name, 'warn', 'The client was connected to a node that is now unreachable.');
@@ -92,13 +99,13 @@ function lists(page) {
   let outage = null;
   const vhost = { id: 'vhost', label: 'Virtual host', hidden: page.vhosts.length < 2 || page.vhost !== '' };
   // A dash would mean that the time is unknown.
-  const expiryCell = (/** @type {any} */ row) => (row.expires_at ? date(row.expires_at) : 'not set');
+  const expiryCell = (/** @type {MqttSessionRow | RetainedRow} */ row) => (row.expires_at ? date(row.expires_at) : 'not set');
   const expiry = { id: 'expires_at', label: 'Expires', number: true, format: date, show: expiryCell };
   const sessions = table(page, {
     id: 'mqtt-sessions',
     label: 'sessions',
     path: () => page.within('leveret/mqtt/sessions'),
-    prepare: (row) => ({ ...row, state: stateName(row, outage) }),
+    prepare: (/** @type {MqttSessionRow} */ row) => ({ ...row, state: stateName(row, outage) }),
     searchesLocally: () => outage !== null,
     fields: { vhost: 'vhost', state: 'state', node: 'node', subscriptions: 'subscription_count', will: 'will.topic' },
     columns: [
@@ -120,7 +127,11 @@ function lists(page) {
     fields: { vhost: 'vhost', qos: 'qos', size: 'payload_bytes' },
     columns: [
       vhost,
-      { id: 'name', label: 'Topic', show: (row) => link(`#/${path`mqtt/retained/${row.vhost}/${row.name}`}`, row.name) },
+      {
+        id: 'name',
+        label: 'Topic',
+        show: (/** @type {RetainedRow} */ row) => link(`#/${path`mqtt/retained/${row.vhost}/${row.name}`}`, row.name),
+      },
       { id: 'qos', label: 'QoS', number: true },
       { id: 'payload_bytes', label: 'Size', number: true, format: bytes },
       expiry,
@@ -151,7 +162,7 @@ function session(page) {
   const actions = deletion(page, {
     noun: 'subscription',
     effect: 'The client is not notified. It still receives the messages that are already queued.',
-    address: (row) => address + path`/subscriptions/${row.filter}`,
+    address: (/** @type {MqttSubscriptionRow} */ row) => address + path`/subscriptions/${row.filter}`,
   });
   const subscriptions = table(page, {
     id: 'session-subscriptions',
@@ -166,6 +177,7 @@ function session(page) {
     empty: empty('This session has no subscriptions.'),
   });
   return async () => {
+    /** @type {[MqttSessionDetails, Outage]} */
     const [found, outage] = await Promise.all([page.api.get(address), outageIfKnown(page)]);
     const { will } = found;
     const preposition = stateName(found, outage) === 'unknown' ? ' last connected to ' : ' to ';
@@ -191,6 +203,7 @@ function retained(page) {
   /** The view keeps the user's choices until the payload changes. @type {{ payload: string, view: import('../lib/dom.js').Child }} */
   let shown = { payload: '', view: null };
   return async () => {
+    /** @type {RetainedDetails} */
     const message = await page.api.get(RETAINED.address(page.params));
     if (shown.payload !== message.payload) shown = { payload: message.payload, view: await payloadView(message, null) };
     return [

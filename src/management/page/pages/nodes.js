@@ -40,7 +40,7 @@ function list(page) {
 
 /**
  * Queues grouped by the nodes that host their replicas, with the leader and each member's last log index.
- * @typedef {{ name: string, online: boolean, last: number | null }} Member
+ * @typedef {{ name: string | null, online: boolean, last: number | null }} Member
  * @typedef {{ leader: string | null, members: Member[], queues: number }} Group
  */
 
@@ -137,12 +137,13 @@ async function grouped(page, queues) {
         members: members.map((/** @type {string} */ one) => ({ name: one, online: online.includes(one), last: null })),
         queues: sameQueues.length,
       };
+      /** @type {QuorumMember[] | false | null} */
       const status = page.leveret && (await page.api.get(path`queues/quorum/${vhost}/${name}/status`).catch(() => null));
       if (status) {
         group = {
           ...group,
-          leader: status.find((/** @type {any} */ row) => row['Raft State'] === 'leader')?.['Node Name'] ?? null,
-          members: status.map((/** @type {any} */ row) => ({
+          leader: status.find((row) => row['Raft State'] === 'leader')?.['Node Name'] ?? null,
+          members: status.map((row) => ({
             name: row['Node Name'],
             online: row['Raft State'] !== 'noproc',
             last: row['Last Log Index'] ?? null,

@@ -10,12 +10,10 @@ import { destinationField, requireQueue, queueHeader, queueTabHref } from '../li
 import { effective } from '../lib/settings.js';
 import { TIME_HINT, toApiTime } from '../lib/time-input.js';
 
-/** @typedef {{ messages: number, message_bytes: number, first_published_at: number | null, last_published_at: number | null }} Rewound */
-
 /** @type {import('../lib/page.js').PageModule} */
 export default { routes: { '#/queues/:vhost/:name/rewind': rewind } };
 
-/** “29 messages (4 KiB), published from … to …,” @param {Rewound} rewound */
+/** “29 messages (4 KiB), published from … to …,” @param {RewindResult} rewound */
 const describeRewound = (rewound) => [
   h('strong', plural(rewound.messages, 'message')),
   ` (${bytes(rewound.message_bytes)})`,
@@ -26,11 +24,11 @@ const describeRewound = (rewound) => [
 /** @param {import('../lib/page.js').Page} page */
 function rewind(page) {
   const { vhost, name } = page.params;
-  /** @param {Record<string, unknown>} request @returns {Promise<Rewound>} */
+  /** @param {Record<string, unknown>} request @returns {Promise<RewindResult>} */
   const postRewind = (request) => page.api.post(path`leveret/queues/${vhost}/${name}/rewind`, request);
-  /** The requested time, and the result of its dry run. @type {{ to: string, dryRun: Rewound } | null} */
+  /** The requested time, and the result of its dry run. @type {{ to: string, dryRun: RewindResult } | null} */
   let preview = null;
-  /** The part of the last rewind that can still be undone, or undefined until it is loaded. @type {Rewound | null | undefined} */
+  /** The part of the last rewind that can still be undone, or undefined until it is loaded. @type {RewindResult | null | undefined} */
   let last;
 
   const choice = form({
@@ -111,7 +109,7 @@ function rewind(page) {
     send: async ({ since, ...values }) => {
       await requireQueue(page, vhost, values.target);
       const request = { to: toApiTime(since), ...Object.fromEntries(Object.entries(values).filter(([, value]) => value !== '')) };
-      const { messages_retained: retained } = /** @type {any} */ (await postRewind({ ...request, dry_run: true }));
+      const { messages_retained: retained } = await postRewind({ ...request, dry_run: true });
       const text = [
         h(
           'p',
@@ -121,7 +119,7 @@ function rewind(page) {
         h('p', `${name} is not changed.`),
       ];
       if (!(await confirm({ title: `Replay into ${values.target}?`, text, action: 'Replay' }))) return;
-      const { shovel } = /** @type {any} */ (await postRewind(request));
+      const { shovel } = await postRewind(request);
       transfer.follow(shovel);
     },
   });

@@ -118,7 +118,7 @@ function status(page) {
   });
   return async () => {
     const [rows, known] = await Promise.all([page.api.maybe(page.within('shovels')), may ? page.api.get('parameters/shovel') : []]);
-    values = new Map(known.map((/** @type {any} */ entry) => [`${entry.vhost}/${entry.name}`, entry.value]));
+    values = new Map(known.map((/** @type {ParameterRow} */ entry) => [`${entry.vhost}/${entry.name}`, entry.value]));
     return [
       h('h1', 'Shovel Status'),
       rows ? list.show(rows) : empty('Shovel status is unavailable: the rabbitmq_shovel_management plugin is not enabled.'),
@@ -132,7 +132,7 @@ const text = (value) =>
 
 /** @param {Page} page */
 function management(page) {
-  /** @param {any[]} chosen */
+  /** @param {ParameterRow[]} chosen */
   const remove = async (chosen) => {
     const action = `Delete ${plural(chosen.length, 'shovel')}`;
     const message = [

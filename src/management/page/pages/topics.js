@@ -77,13 +77,13 @@ const FIELDS = {
   dropped: 'delivery_stats.dropped',
 };
 
-/** @param {any} subscription */
+/** @param {SubscriptionRow} subscription */
 const stateBadge = ({ state }) => badge(state, ...(STATES[state] ?? []));
 
-/** @param {any} subscription */
+/** @param {SubscriptionRow} subscription */
 const endpoint = ({ protocol, vhost, endpoint }) => (protocol === 'queue' ? link(to.queue(vhost, endpoint), endpoint) : endpoint);
 
-/** A subscription's filters in one line. @param {any} subscription */
+/** A subscription's filters in one line. @param {SubscriptionRow} subscription */
 const filterSummary = ({ filter_tags: tags, binding_keys: keys, filter_policy: policy }) =>
   [tags.length > 0 && `tags: ${tags.join(', ')}`, keys.length > 0 && `keys: ${keys.join(', ')}`, policy].filter(Boolean).join('; ');
 
@@ -102,7 +102,7 @@ function topicList(page) {
     narrow: ['name', 'subscriptions'],
     columns: [
       vhostColumn(page),
-      { id: 'name', label: 'Name', show: (topic) => link(to.topic(topic.vhost, topic.name), topic.name) },
+      { id: 'name', label: 'Name', show: (/** @type {TopicRow} */ topic) => link(to.topic(topic.vhost, topic.name), topic.name) },
       { id: 'fifo', label: 'Type', format: (fifo) => (fifo ? 'FIFO' : 'standard') },
       { id: 'routing', label: 'Filtering', format: (routing) => ROUTING[routing] },
       { id: 'subscriptions', label: 'Subscriptions', number: true },
@@ -123,7 +123,7 @@ const subscriptionTable = (page, topic) =>
     id: topic ? 'topic-subscriptions' : 'subscriptions',
     label: 'subscriptions',
     path: () => (topic ? path`leveret/subscriptions/${topic.vhost}/${topic.name}` : page.within('leveret/subscriptions')),
-    key: (one) => `${one.vhost}/${one.topic}/${one.name}`,
+    key: (/** @type {SubscriptionRow} */ one) => `${one.vhost}/${one.topic}/${one.name}`,
     fields: FIELDS,
     views: [
       { name: 'All subscriptions', view: { pattern: '', sort: '', reverse: false } },
@@ -139,7 +139,7 @@ const subscriptionTable = (page, topic) =>
             {
               id: 'topic',
               label: 'Topic',
-              show: (/** @type {any} */ one) => clipped(one.topic, link(to.topic(one.vhost, one.topic), one.topic)),
+              show: (/** @type {SubscriptionRow} */ one) => clipped(one.topic, link(to.topic(one.vhost, one.topic), one.topic)),
             },
           ]),
       { id: 'name', label: 'Name', show: (one) => clipped(one.name, link(to.subscription(one.vhost, one.topic, one.name), one.name)) },
@@ -176,6 +176,7 @@ function topicPage(page) {
   const { vhost, name } = page.params;
   const subscriptions = subscriptionTable(page, { vhost, name });
   return async () => {
+    /** @type {TopicRow} */
     const topic = await page.api.get(path`leveret/topics/${vhost}/${name}`);
     return [
       h('p', { class: 'crumbs' }, link('#/topics', 'Topics'), page.vhosts.length > 1 && ` › ${vhost}`),
@@ -223,7 +224,7 @@ function subscriptionPage(page) {
   };
 }
 
-/** @param {any} subscription */
+/** @param {SubscriptionRow} subscription */
 const failureNotice = ({ delivery_stats: stats, dead_letter_queue: deadLetterQueue }) =>
   Boolean(stats?.failing_since) &&
   h(
@@ -238,7 +239,7 @@ const failureNotice = ({ delivery_stats: stats, dead_letter_queue: deadLetterQue
     ),
   );
 
-/** @param {any} subscription */
+/** @param {SubscriptionRow} subscription */
 function deliveries(subscription) {
   const { vhost, queue, delivery_stats: stats } = subscription;
   if (!queue) return h('p', 'This subscription is a binding, so messages go directly to queue ', endpoint(subscription), '.');
@@ -259,7 +260,7 @@ function deliveries(subscription) {
   ];
 }
 
-/** @param {any} subscription */
+/** @param {SubscriptionRow} subscription */
 function details(subscription) {
   const { vhost, protocol, filter_policy: policy, dead_letter_queue: deadLetterQueue } = subscription;
   return h(
