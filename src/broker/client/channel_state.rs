@@ -3,7 +3,7 @@
 use leveret_base::ConsumerId;
 
 /// A snapshot of one channel's state.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ChannelState {
     /// Its number.
     pub number: u16,

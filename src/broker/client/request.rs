@@ -259,7 +259,7 @@ pub struct ExchangeDeclaration {
 }
 
 /// queue.declare. An empty name asks for a generated one.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 #[expect(missing_docs, reason = "AMQP's own names")]
 pub struct QueueDeclaration {
     pub queue: String,
@@ -281,7 +281,7 @@ pub struct BindingRequest {
 }
 
 /// basic.consume.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 #[expect(missing_docs, reason = "AMQP's own names")]
 pub struct ConsumeRequest {
     pub queue: String,

@@ -376,13 +376,9 @@ impl Endpoint {
         let request = ChannelRequest::Consume(ConsumeRequest {
             queue: queue.to_owned(),
             tag: tag.to_owned(),
-            no_ack: false,
-            sends_settled: false,
-            exclusive: false,
             arguments: arguments.clone(),
             prefetch,
-            channel_limited: false,
-            credit: None,
+            ..ConsumeRequest::default()
         });
         let ChannelAnswer::Consuming { consumer, .. } = self.call(request).await? else {
             return Err(UNEXPECTED_ANSWER);
@@ -495,11 +491,7 @@ impl Endpoint {
 pub fn declaration(queue: &str) -> QueueDeclaration {
     QueueDeclaration {
         queue: queue.to_owned(),
-        passive: false,
-        durable: false,
-        exclusive: false,
-        auto_delete: false,
-        arguments: FieldTable::default(),
+        ..QueueDeclaration::default()
     }
 }
 

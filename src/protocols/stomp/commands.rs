@@ -132,12 +132,9 @@ fn consume(subscription: StompSubscription, prefetch: u16, arguments: FieldTable
         queue: subscription.queue.clone(),
         tag: subscription.tag.clone(),
         no_ack: subscription.mode == AckMode::Auto,
-        sends_settled: false,
-        exclusive: false,
         arguments,
         prefetch,
-        channel_limited: false,
-        credit: None,
+        ..ConsumeRequest::default()
     };
     SessionStep::Request(Box::new((
         ChannelRequest::Consume(request),
@@ -217,11 +214,9 @@ impl StompSession {
             self.check_subscription_limit()?;
             let declare = ChannelRequest::DeclareQueue(QueueDeclaration {
                 queue: String::new(),
-                passive: false,
-                durable: false,
                 exclusive: true,
                 auto_delete: true,
-                arguments: FieldTable::default(),
+                ..QueueDeclaration::default()
             });
             self.request_for(StepAnswer::ReplyQueue(name), declare);
         }

@@ -48,11 +48,9 @@ pub(crate) fn declare_stream(name: &str, arguments: &FieldTable) -> ChannelReque
     let (queue, arguments) = (name.to_owned(), arguments.clone());
     ChannelRequest::DeclareQueue(QueueDeclaration {
         queue,
-        passive: false,
         durable: true,
-        exclusive: false,
-        auto_delete: false,
         arguments,
+        ..QueueDeclaration::default()
     })
 }
 

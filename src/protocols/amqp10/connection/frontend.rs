@@ -363,19 +363,16 @@ impl Frontend for Amqp10Connection {
     fn channel_states(&self) -> Vec<ChannelState> {
         let state = |session: &LinkSession| ChannelState {
             number: channel_of(session.number).0,
-            prefetch: 0,
-            global_prefetch: 0,
             unacked: session.unsettled.len(),
             unconfirmed: session.unconfirmed.len() as u64,
-            uncommitted: (0, 0),
             confirm: true,
-            transactional: false,
             consumers: self
                 .consumers
                 .iter()
                 .filter(|(_, (of, _))| *of == session.number)
                 .map(|(id, (_, handle))| (*id, handle.to_string()))
                 .collect(),
+            ..ChannelState::default()
         };
         self.sessions
             .values()

@@ -129,14 +129,11 @@ impl MqttSession {
             queue: self.queue_name(&queue),
             tag: CONSUMER_TAG.to_owned(),
             no_ack: qos == 0,
-            sends_settled: false,
-            exclusive: false,
             arguments: table(
                 needs_identity.then(|| (SEQUENCE_HEADER_ARGUMENT, long_string(SEQUENCE_HEADER))),
             ),
             prefetch: if qos == 0 { 0 } else { self.outbound.window },
-            channel_limited: false,
-            credit: None,
+            ..ConsumeRequest::default()
         };
         self.steps.await_answer(Awaited::Consumer(queue, qos));
         SessionRequest::Channel(MAIN, ChannelRequest::Consume(request))

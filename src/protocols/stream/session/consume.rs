@@ -175,13 +175,9 @@ impl StreamSession {
                 Ok(vec![on_channel(ChannelRequest::Consume(ConsumeRequest {
                     queue: results.stream()?.name.clone(),
                     tag: format!("stream.subid-{id}"),
-                    no_ack: false,
-                    sends_settled: false,
-                    exclusive: false,
                     arguments: table(filter.into_iter().flatten()),
-                    prefetch: 0,
-                    channel_limited: false,
                     credit: Some(0),
+                    ..ConsumeRequest::default()
                 }))])
             }
             (2, true) => property(properties, "super-stream").map_or(Ok(Vec::new()), |name| {
