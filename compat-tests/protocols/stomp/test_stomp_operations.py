@@ -142,6 +142,18 @@ def test_half_read_messages_do_not_raise_the_memory_alarm(own, queue):
         assert sender.expect("RECEIPT")["receipt-id"] == "large"
 
 
+@pytest.mark.parametrize("rest", [b"SEN", b"SEND\na:1\nb", b"SEND\n\n" + b"x" * 70_000], ids=["bytes", "headers", "body"])
+def test_the_start_of_a_frame_does_not_keep_the_buffer_of_the_one_before(own, rest):
+    ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1000GB")
+    before = own.node.api("GET", "nodes")[0]["mem_used"]
+    frame = encode("SEND", {"destination": "/topic/nobody", "receipt": "sent", "content-length": "600000"}, b"x" * 600_000)
+    senders = [own.connect() for _ in range(200)]
+    for sender in senders:
+        sender.stream.write(frame + rest)
+        assert sender.expect("RECEIPT")["receipt-id"] == "sent"
+    wait_for(lambda: own.node.api("GET", "nodes")[0]["mem_used"] < before + 70_000_000, "the 120 MB of buffers to be freed")
+
+
 def test_a_half_read_message_waits_for_the_end_of_an_alarm(own, queue):
     sender, rest = begin_message(own, queue, 300_000, 200_000)
     ctl(own.node, "set_vm_memory_high_watermark", "absolute", "1")

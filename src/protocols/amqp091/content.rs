@@ -206,7 +206,7 @@ impl PartialBody {
 
     fn flush_small_frames(&mut self) {
         if !self.small_frames.is_empty() {
-            let bytes = self.small_frames.split().freeze();
+            let bytes = std::mem::take(&mut self.small_frames).freeze();
             self.incoming.body.parts.push(bytes);
         }
     }
@@ -268,6 +268,28 @@ mod test {
             frames.push(ChannelFrame::Body(Bytes::from(vec![7; size])));
         }
         assert_eq!(body_part_sizes(frames), [9000, 8000, 3000]);
+    }
+
+    #[test]
+    fn a_body_is_the_same_after_its_input_was_released_at_any_frame() {
+        let frames = (1..).zip([9000, 10, 20, 9000, 9000, 30, 40]);
+        let frames: Vec<Vec<u8>> = frames.map(|(byte, size)| vec![byte; size]).collect();
+        let sent = frames.concat();
+        for released_before in 0..frames.len() {
+            let mut content = Content::default();
+            content.take(publish(), u64::MAX).unwrap();
+            let mut last = content.take(ChannelFrame::Header(header(sent.len() as u64)), u64::MAX);
+            for (at, frame) in frames.iter().enumerate() {
+                if at == released_before {
+                    content.release_input();
+                }
+                last = content.take(ChannelFrame::Body(frame.clone().into()), u64::MAX);
+            }
+            let Ok(Some(AssembledCommand::Publish(incoming))) = last else {
+                panic!("no publish: {last:?}");
+            };
+            assert!(incoming.body.parts.concat() == sent, "{released_before}");
+        }
     }
 
     #[test]

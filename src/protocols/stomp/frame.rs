@@ -99,7 +99,7 @@ impl StompParser {
         }
     }
 
-    /// Copies the incomplete frame's command and headers out of the input.
+    /// Copies the incomplete frame's command and headers out of the input, because each could keep a read buffer.
     pub(crate) fn release_input(&mut self) {
         let Some(frame) = &mut self.frame else { return };
         let headers = frame

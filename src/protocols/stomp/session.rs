@@ -436,6 +436,7 @@ impl ProtocolSession for StompSession {
                 }
                 Ok(None) if self.commit_gathered() => {}
                 Ok(None) => {
+                    self.parser.release_input();
                     (self.io.needs_input, self.io.is_settled) = (true, true);
                     break;
                 }
@@ -475,10 +476,6 @@ impl ProtocolSession for StompSession {
 
     fn task_done(&mut self, result: !) {
         match result {}
-    }
-
-    fn release_input(&mut self) {
-        self.parser.release_input();
     }
 
     fn shrink_buffers(&mut self) {

@@ -318,9 +318,6 @@ impl<S: ProtocolSession, C: Send + 'static> SessionConnection<S, C> {
     fn begin_event(&mut self, wire: &mut Wire, wakeup: Wakeup<S::TaskResult>) -> usize {
         let (now, io) = (SystemClock.now(), self.client.frontend().io());
         io.timers.set_now(now);
-        if matches!(wakeup, Wakeup::Timer { .. }) {
-            self.traffic.check_idle(now);
-        }
         self.traffic.begin_event(now, &mut io.output);
         match wakeup {
             Wakeup::Readable => return self.read(wire),

@@ -32,6 +32,7 @@ pub(super) struct SocketTraffic {
     /// The number of unread bytes in the socket at the last check.
     unread: usize,
     last_event: Timestamp,
+    last_read: Timestamp,
     /// The number of recent events in quick succession.
     busy_events: u8,
 }
@@ -44,6 +45,7 @@ impl SocketTraffic {
             read_since_yield: 0,
             unread: 0,
             last_event: Timestamp(0),
+            last_read: Timestamp(0),
             busy_events: 0,
         }
     }
@@ -57,6 +59,9 @@ impl SocketTraffic {
         } else {
             0
         };
+        if now.since(self.last_read) >= BUFFER_CHECK_AFTER {
+            self.read_bytes = READ_BYTES_MIN;
+        }
         lend(&OUTPUT, &mut output.bytes);
     }
 
@@ -81,10 +86,10 @@ impl SocketTraffic {
     fn record_read(&mut self, read: usize) {
         if read >= self.read_bytes {
             self.read_bytes = (self.read_bytes * 2).min(READ_BYTES_MAX);
-        } else if read < self.read_bytes / 4 {
+        } else if read < self.read_bytes / 2 {
             self.read_bytes = (self.read_bytes / 2).max(READ_BYTES_MIN);
         }
-        self.unread = 0;
+        (self.unread, self.last_read) = (0, self.last_event);
         self.read_since_yield += read;
     }
 
@@ -137,16 +142,10 @@ impl SocketTraffic {
         self.read_bytes == READ_BYTES_MIN && !self.is_busy()
     }
 
-    /// Returns when a connection that is not quiet must call [`Self::check_idle`], so that it frees its buffers when its traffic ends.
+    /// Returns when a connection that is not quiet needs an event, so that it frees its buffers when its traffic ends.
     #[inline]
     pub fn check_at(&self) -> Option<Timestamp> {
         (!self.is_quiet()).then(|| self.last_event.plus(BUFFER_CHECK_AFTER))
-    }
-
-    pub fn check_idle(&mut self, now: Timestamp) {
-        if self.check_at().is_some_and(|at| at <= now) {
-            self.read_bytes = READ_BYTES_MIN;
-        }
     }
 }
 
@@ -220,10 +219,17 @@ mod test {
             traffic.begin_event(Timestamp(now), &mut output);
             traffic.record_read(READ_BYTES_MAX);
         }
+        let mut after_event_at = |now| {
+            traffic.begin_event(Timestamp(now), &mut output);
+            traffic.read_bytes
+        };
+        assert_eq!(
+            [2098, 2099].map(&mut after_event_at),
+            [READ_BYTES_MAX, READ_BYTES_MIN],
+            "other events do not count as input"
+        );
+        traffic.record_read(READ_BYTES_MAX);
         let check_at = traffic.check_at().unwrap();
-        traffic.check_idle(Timestamp(check_at.0 - 1));
-        assert_eq!(traffic.read_bytes, READ_BYTES_MAX);
-        traffic.check_idle(check_at);
         traffic.begin_event(check_at, &mut output);
         assert!(traffic.is_quiet() && traffic.check_at().is_none());
     }
