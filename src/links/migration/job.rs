@@ -33,7 +33,6 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Each this many queues lengthen a round by [`ROUND_INTERVAL`], because listing them costs the source time.
 const QUEUES_PER_INTERVAL: usize = 100;
 const ROUNDS_PER_COPY: u32 = 6;
-const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The time until a node tries again to open a request that it could not open, for example because a CA file is missing.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// An ordered queue counts as having no publishers at the source after this time without a message, or after the quiet period.
@@ -66,8 +65,14 @@ pub(crate) async fn run(node: &Arc<Broker>, host: &dyn MigrationHost, record: &J
         .map(|queue| (queue.vhost.clone(), queue.name.clone()));
     let migrated = MigratedQueues::new(migrated.collect());
     let lost = async {
+        let mut leadership = node.cluster.topology_group().leadership();
+        let mut changes = node.topology().changes();
         while node.leads_topology() && JobRecord::read(node).as_ref() == Some(record) {
-            sleep(OWNER_CHECK_INTERVAL).await;
+            tokio::select! {
+                Ok(()) = leadership.changed() => {}
+                Ok(()) = changes.changed() => {}
+                else => return,
+            }
         }
     };
     if record.is_forced {

@@ -21,14 +21,14 @@ use leveret_queue::set::{CopyProgress, Reply, SetMachine, TransferAction};
 use leveret_replication::peer::control::{
     PeerResponse, SourceReport, TransferCall, TransferRequest,
 };
+use leveret_runtime::Backoff;
 use leveret_topology::{QueueTransfer, TransferPhase};
 
 /// The time that the nodes get to stop using a queue, and then the source to freeze it. Its clients wait meanwhile.
 const SUSPEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// A transfer is cancelled after this many failures without progress.
 const FAILURES_MAX: u32 = 5;
-/// The pause after the first failure. It doubles with each further one.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+const RETRIES: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(8));
 /// A copy is outpaced when it has taken this much in new messages, plus twice the queue's size. A queue of at most this size is then
 /// handed over with its remainder, and the transfer of a larger one is cancelled.
 const CATCH_UP_BYTES: u64 = 32 << 20;
@@ -82,6 +82,7 @@ struct QueueCopy<'a> {
     new_bytes: u64,
     reported_at: Instant,
     failures: u32,
+    retries: Backoff,
     /// The bucket's copy of each object so far.
     copies: BTreeMap<ObjectId, ObjectId>,
 }
@@ -96,6 +97,7 @@ impl<'a> QueueCopy<'a> {
             reported_at: Instant::now(),
             new_bytes: 0,
             failures: 0,
+            retries: RETRIES,
             copies: BTreeMap::new(),
         }
     }
@@ -151,13 +153,7 @@ impl<'a> QueueCopy<'a> {
                     .get(queue)
                     .is_none_or(|now| now.id != id)
             });
-            drop(
-                timeout(
-                    RETRY_DELAY * (1 << (self.failures.min(FAILURES_MAX) - 1)),
-                    has_ended,
-                )
-                .await,
-            );
+            drop(timeout(self.retries.next_pause(), has_ended).await);
         }
     }
 
@@ -282,7 +278,7 @@ impl<'a> QueueCopy<'a> {
         if !report.is_last
             && Some(progress.next_index) <= self.start.as_ref().map(|start| start.applied)
         {
-            self.failures = 0;
+            (self.failures, self.retries) = (0, RETRIES);
             let rate = mover.cluster.options().balance.move_rate;
             sleep_until(begin + Duration::from_secs_f64(report.entry.len() as f64 / rate as f64))
                 .await;
