@@ -51,6 +51,8 @@ const COMMITS: ChannelId = ChannelId(1);
 const STEPS_MAX: Limit<usize> = Limit::new(256, 2);
 const STEP_BYTES_MAX: usize = 1024 * 1024;
 const UNANSWERED_MAX: Limit<usize> = Limit::new(4096, 1);
+/// Many blocked connections must not keep a memory alarm up. Pings behind less are answered.
+const BLOCKED_STEP_BYTES_MAX: usize = 64 * 1024;
 
 /// The reason that [`leveret_client::Frontend::shut_down`] gets when another connection has taken the session.
 pub(crate) const TAKEN_OVER: &str = "another connection has taken the session over";
@@ -361,8 +363,7 @@ impl MqttSession {
     fn may_parse(&self) -> bool {
         let has_room = self.steps.waiting().len() < STEPS_MAX.get()
             && self.step_bytes < STEP_BYTES_MAX
-            // Many blocked connections must not keep a memory alarm up. Pings behind less are answered.
-            && (self.step_bytes < leveret_core::UNRESERVED_BYTES || !self.io.hold.is_blocked)
+            && (self.step_bytes < BLOCKED_STEP_BYTES_MAX || !self.io.hold.is_blocked)
             && self.gated.len() < UNANSWERED_MAX.get();
         let is_ending = matches!(self.steps.waiting().back(), Some(MqttStep::Disconnect(..)));
         (self.is_accepted || self.version.is_none())

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// A connection may hold this much input without room for it.
-pub const UNRESERVED_BYTES: usize = 64 * 1024;
+/// A connection may hold this much input without room for it. That is about as much as the connection itself takes.
+pub const UNRESERVED_BYTES: usize = 16 * 1024;
 /// Reservations of this size leave a quarter of the allowance to smaller ones. One read returns less.
 const LARGE_BYTES: usize = 1024 * 1024;
 /// Buffers that grow with a message take up to this many times its size.
