@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{channels, connections};
@@ -15,7 +15,7 @@ use crate::api::{Api, ApiResponse, Context, HandlerResult};
 use leveret_api_types::protocols::{
     StreamConnection, StreamConsumerRow, StreamMember, StreamPublisherRow, StreamTracking,
 };
-use leveret_api_types::rows::QueueName;
+use leveret_api_types::rows::{ConnectionRow, QueueName};
 use leveret_client::ChannelRequest;
 use leveret_core::{StreamQuery, TrackingAction, TrackingResult};
 use leveret_stream::{SUPER_STREAM_PARTITIONS_MAX, SuperStream};
@@ -23,8 +23,19 @@ use leveret_topology::{Destination, QueueKind, QueueRecord};
 
 const STREAM_PROTOCOL: &str = "stream";
 
-/// Returns the rows of this node's connections of one protocol, each with its protocol's own objects under `details`.
-pub async fn local_details(api: &Api, filter: &ClientFilter, protocol: &str) -> Value {
+/// A connection, with the objects that its protocol defines, such as sessions or consumers.
+#[derive(Default, Serialize, Deserialize)]
+pub struct DetailedConnection {
+    connection: ConnectionRow,
+    details: Value,
+}
+
+/// Returns this node's connections of one protocol.
+pub async fn local_details(
+    api: &Api,
+    filter: &ClientFilter,
+    protocol: &str,
+) -> Vec<DetailedConnection> {
     let mut clients = connections::clients(api, filter);
     clients.retain(|client| {
         client.protocol.ends_with(protocol)
@@ -42,10 +53,7 @@ pub async fn local_details(api: &Api, filter: &ClientFilter, protocol: &str) -> 
             .into_iter()
             .flatten()
         {
-            let key = (
-                client.vhost.to_string(),
-                consumer["stream"].as_str().unwrap_or_default().to_owned(),
-            );
+            let key = (client.vhost.to_string(), stream_name(consumer));
             if !ends.contains_key(&key) {
                 ends.insert(key.clone(), end_of_stream(api, &key.0, &key.1).await);
             }
@@ -57,24 +65,27 @@ pub async fn local_details(api: &Api, filter: &ClientFilter, protocol: &str) -> 
                 consumer["offset_lag"] = end.saturating_sub(position).into();
             }
         }
-        rows.push(json!({"connection": connections::row(api, &client, SampleRanges::default()), "details": details}));
+        let connection = connections::row(api, &client, SampleRanges::default());
+        rows.push(DetailedConnection {
+            connection,
+            details,
+        });
     }
-    rows.into()
+    rows
+}
+
+fn stream_name(member: &Value) -> String {
+    member["stream"].as_str().unwrap_or_default().to_owned()
 }
 
 /// Returns the highest lag among this node's stream protocol consumers, by vhost and stream.
 pub async fn highest_lags(api: &Api) -> BTreeMap<(String, String), u64> {
-    let (rows, mut lags) = (
-        local_details(api, &ClientFilter::default(), STREAM_PROTOCOL).await,
-        BTreeMap::new(),
-    );
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    for row in elements(&rows) {
-        let consumers = elements(&row["details"]["consumers"]);
+    let mut lags = BTreeMap::new();
+    for row in local_details(api, &ClientFilter::default(), STREAM_PROTOCOL).await {
+        let consumers = elements(&row.details["consumers"]);
         for consumer in consumers.filter(|consumer| consumer["active"] == true) {
-            let highest = lags
-                .entry((text(&row["connection"]["vhost"]), text(&consumer["stream"])))
-                .or_insert(0);
+            let key = (row.connection.vhost.clone(), stream_name(consumer));
+            let highest = lags.entry(key).or_insert(0);
             *highest = consumer["offset_lag"].as_u64().unwrap_or(0).max(*highest);
         }
     }
@@ -91,7 +102,7 @@ async fn end_of_stream(api: &Api, vhost: &str, name: &str) -> Option<u64> {
 }
 
 /// Returns [`local_details`] from all nodes, as far as the user may see them.
-async fn details(context: &Context, protocol: &str, name: Option<&str>) -> Vec<Value> {
+async fn details(context: &Context, protocol: &str, name: Option<&str>) -> Vec<DetailedConnection> {
     let filter = ClientFilter {
         name: name.map(str::to_owned),
         ..peers::visibility_filter(context, context.vhost_filter())
@@ -105,21 +116,16 @@ pub async fn sessions_of(context: &Context, name: &str) -> HandlerResult {
     peers::find_client(context, ClientKind::Connections, name).await?;
     let mut found = details(context, "AMQP 1-0", Some(name)).await;
     let found = found.pop().unwrap_or_default();
-    context.list_response(elements(&found["details"]["sessions"]).cloned().collect())
+    context.list_response(elements(&found.details["sessions"]).cloned().collect())
 }
 
 /// `GET stream/connections[/VHOST]`
 pub async fn connections(context: &Context) -> HandlerResult {
-    context.list_response(
-        details(context, STREAM_PROTOCOL, None)
-            .await
-            .iter_mut()
-            .map(|found| found["connection"].take())
-            .collect(),
-    )
+    let all = details(context, STREAM_PROTOCOL, None).await;
+    context.list_response(all.iter().map(|found| json!(found.connection)).collect())
 }
 
-async fn find_connection(context: &Context, name: &str) -> Result<Value, ApiError> {
+async fn find_connection(context: &Context, name: &str) -> Result<DetailedConnection, ApiError> {
     details(context, STREAM_PROTOCOL, Some(name))
         .await
         .pop()
@@ -128,19 +134,24 @@ async fn find_connection(context: &Context, name: &str) -> Result<Value, ApiErro
 
 /// `GET stream/connections/VHOST/NAME`
 pub async fn connection(context: &Context, _vhost: &str, name: &str) -> HandlerResult {
-    context.object_response(find_connection(context, name).await?["connection"].take())
+    context.object_response(json!(find_connection(context, name).await?.connection))
 }
 
 /// Returns a connection's `publishers` or `consumers`, each with its queue and its connection.
-fn members(found: &Value, kind: &str) -> Vec<Value> {
-    let connection = StreamConnection::deserialize(&found["connection"]).unwrap_or_default();
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+fn members(found: &DetailedConnection, kind: &str) -> Vec<Value> {
+    let connection = StreamConnection {
+        name: found.connection.name.clone(),
+        user: found.connection.user.clone(),
+        node: found.connection.node.clone(),
+        peer_host: found.connection.peer_host.clone(),
+        peer_port: found.connection.peer_port,
+    };
     let row = |fields: &Value| {
         let member = StreamMember {
-            stream: text(&fields["stream"]),
+            stream: stream_name(fields),
             queue: QueueName {
-                name: text(&fields["stream"]),
-                vhost: text(&found["connection"]["vhost"]),
+                name: stream_name(fields),
+                vhost: found.connection.vhost.clone(),
             },
             node: connection.node.clone(),
             connection_details: connection.clone(),
@@ -152,7 +163,7 @@ fn members(found: &Value, kind: &str) -> Vec<Value> {
         let row = StreamConsumerRow::deserialize(fields).ok()?;
         Some(json!(StreamConsumerRow { member, ..row }))
     };
-    elements(&found["details"][kind]).filter_map(row).collect()
+    elements(&found.details[kind]).filter_map(row).collect()
 }
 
 /// `GET stream/connections/VHOST/NAME/publishers` and `…/consumers`

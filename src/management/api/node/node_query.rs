@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 
 use super::peers::ClientFilter;
 use super::{health, log, overview, tier};
+use crate::api::client::streams::DetailedConnection;
 use crate::api::message::{history::SampleRanges, peek::PartResponse};
 use crate::api::{access::vhosts::NodeVhosts, doctor::MemberReport, web::auth::UserOrigin};
 use leveret_api_types::node::{ClusterEvent, LogPage};
@@ -90,9 +91,8 @@ queries! {
     Holders: HoldersQuery { #[serde(default)] filter: ClientFilter, queue: Option<u64> } -> BTreeMap<String, ConsumerRow>;
     /// The response says whether the connection existed.
     Close: ConnectionClose { session: u64, reason: String } -> bool;
-    /// Each protocol defines its own rows.
     #[serde(rename = "protocol details")]
-    ProtocolDetails: ProtocolDetailsQuery { protocol: String, filter: ClientFilter } -> Vec<Value>;
+    ProtocolDetails: ProtocolDetailsQuery { protocol: String, filter: ClientFilter } -> Vec<DetailedConnection>;
     Sets: SetsQuery {} -> Vec<u32>;
     Shovels: ShovelsQuery {} -> Vec<ShovelRow>;
     #[serde(rename = "ended shovels")]

@@ -19,7 +19,7 @@ use super::node_query::{
 };
 use super::{events, health, log, nodes, overview, sets, tier};
 use crate::api::access::vhosts;
-use crate::api::client::{channels, connections};
+use crate::api::client::{channels, connections, streams};
 use crate::api::doctor;
 use crate::api::legacy;
 use crate::api::link::{federation, shovels};
@@ -152,7 +152,8 @@ async fn handle_request(api: &Arc<Api>, request: &NodeQuery) -> Value {
             respond(query, &true)
         }
         NodeQuery::ProtocolDetails(query) => {
-            crate::api::client::streams::local_details(api, &query.filter, &query.protocol).await
+            let found = streams::local_details(api, &query.filter, &query.protocol).await;
+            respond(query, &found)
         }
         NodeQuery::Reset(query) => {
             api.samples.clear();
