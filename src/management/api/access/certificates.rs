@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 
-use crate::api::node::health::{failed, ok};
+use crate::api::node::health::verdict;
 use crate::api::web::error::ApiError;
 use crate::api::{Api, Context, HandlerResult};
 use leveret_api_types::control::{CertificateSummary, ListenerCertificates};
@@ -32,10 +32,8 @@ pub async fn check_expiration(context: &Context, within: &str, unit: &str) -> Ha
     let window_s = u64::from(count) * days_per_unit * 86_400;
     let until_s = (WallClock.now().0 / 1000).saturating_add(window_s);
     let expired: Vec<Value> = expiring(&context.api, i64::try_from(until_s).unwrap_or(i64::MAX));
-    match expired.is_empty() {
-        true => ok(json!({})),
-        false => failed("Certificates expiring", json!({"expired": expired})),
-    }
+    let passed = expired.is_empty();
+    verdict(passed, "Certificates expiring", json!({"expired": expired}))
 }
 
 /// Returns the listeners with a certificate that expires before `until_s`, in seconds since the Unix epoch.

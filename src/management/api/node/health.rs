@@ -26,25 +26,27 @@ pub async fn alive(_: &Context) -> HandlerResult {
     ok(json!({}))
 }
 
-pub fn ok(extra: Value) -> HandlerResult {
-    let mut row = json!({"status": "ok"});
-    extend(&mut row, extra);
-    Ok(ApiResponse::Json(row))
-}
-
-fn extend(row: &mut Value, extra: Value) {
-    if let (Some(row), Value::Object(extra)) = (row.as_object_mut(), extra) {
-        row.extend(extra);
-    }
+/// Responds with 200. `details` is an object with the check's own fields.
+fn ok(mut details: Value) -> HandlerResult {
+    details["status"] = json!("ok");
+    Ok(ApiResponse::Json(details))
 }
 
 /// Fails with 503 and a health check body instead of the standard error body.
-pub fn failed(reason: &str, extra: Value) -> HandlerResult {
+fn failed(reason: &str, mut details: Value) -> HandlerResult {
     let mut error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "failed", reason);
-    let mut row = json!({"status": "failed", "reason": reason});
-    extend(&mut row, extra);
-    error.custom_body = Some(row);
+    details["status"] = json!("failed");
+    details["reason"] = json!(reason);
+    error.custom_body = Some(details);
     Err(error)
+}
+
+/// Responds to a check that has `details` only if it fails.
+pub fn verdict(passed: bool, reason: &str, details: Value) -> HandlerResult {
+    match passed {
+        true => ok(json!({})),
+        false => failed(reason, details),
+    }
 }
 
 pub async fn port(context: &Context, port: &str) -> HandlerResult {
@@ -75,20 +77,15 @@ pub async fn node_alive(context: &Context, name: &str) -> HandlerResult {
 }
 
 pub async fn topology_has_leader(context: &Context) -> HandlerResult {
-    match context.node().cluster.topology_group().leader() {
-        Some(_) => ok(json!({})),
-        None => failed("The metadata store has no leader", json!({})),
-    }
+    let has_leader = context.node().cluster.topology_group().leader().is_some();
+    verdict(has_leader, "The metadata store has no leader", json!({}))
 }
 
 pub async fn in_service(context: &Context) -> HandlerResult {
     if let Some((problem, action)) = context.node().cluster.lifecycle().apart_reason() {
         return failed(&format!("{problem}. {action}"), json!({}));
     }
-    match is_out_of_service(context) {
-        false => ok(json!({})),
-        true => failed(OUT_OF_SERVICE, json!({})),
-    }
+    verdict(!is_out_of_service(context), OUT_OF_SERVICE, json!({}))
 }
 
 /// Checks that the node is ready to serve clients. With `caught_up`, its replicas must also have caught up since it started.
@@ -121,13 +118,9 @@ pub async fn reached_target(context: &Context) -> HandlerResult {
             .await
             .len();
     }
-    match online >= target {
-        true => ok(json!({})),
-        false => failed(
-            "The cluster has fewer online nodes than its target size",
-            json!({"online": online, "target": target}),
-        ),
-    }
+    let reason = "The cluster has fewer online nodes than its target size";
+    let details = json!({"online": online, "target": target});
+    verdict(online >= target, reason, details)
 }
 
 /// Returns the reason why the node cannot serve the clients of any protocol, if there is one.
@@ -208,8 +201,7 @@ pub async fn watch_alarms(api: &Api) {
 }
 
 pub async fn alarms(context: &Context) -> HandlerResult {
-    let responses = peers::ask_all(context, AlarmsQuery {}).await.into_iter();
-    let active: Vec<AlarmRow> = responses.flat_map(|(.., rows)| rows).collect();
+    let active = peers::ask_rows(context, AlarmsQuery {}).await;
     fail_if_any(&active, "There are alarms in effect in the cluster")
 }
 
@@ -219,10 +211,7 @@ pub async fn local_alarms(context: &Context) -> HandlerResult {
 }
 
 fn fail_if_any(active: &[AlarmRow], reason: &str) -> HandlerResult {
-    match active.is_empty() {
-        true => ok(json!({})),
-        false => failed(reason, json!({"alarms": active})),
-    }
+    verdict(active.is_empty(), reason, json!({"alarms": active}))
 }
 
 fn normalize_protocol(protocol: &str) -> String {
@@ -369,13 +358,8 @@ fn check_leaderless(context: &Context, vhost: Option<&str>, pattern: &str) -> Ha
         true => Vec::new(),
         false => queues_in(context, &sets, wanted),
     };
-    match queues.is_empty() {
-        true => ok(json!({})),
-        false => failed(
-            "There are quorum queues without an elected leader",
-            json!({"queues": queues}),
-        ),
-    }
+    let reason = "There are quorum queues without an elected leader";
+    verdict(queues.is_empty(), reason, json!({"queues": queues}))
 }
 
 /// Returns up to 100 queues in these broker sets that satisfy `wanted`.
