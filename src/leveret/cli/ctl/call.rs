@@ -293,6 +293,15 @@ impl Invocation {
         Err(self.socket_error(&ControlError::Unreachable(wrong_node)))
     }
 
+    /// Prints the banner of a command that runs only on the local node, then calls [`Self::check_node`].
+    ///
+    /// # Errors
+    /// `-n` names another node.
+    pub fn begin_on_node(&self, banner: impl AsRef<str>) -> Result<(), CommandFailure> {
+        self.banner(banner);
+        self.check_node()
+    }
+
     /// Checks that the target node is a member of the local node's cluster. Success is cached.
     fn check_member(&self) -> Result<(), CommandFailure> {
         let Some(wanted) = &self.global.node else {

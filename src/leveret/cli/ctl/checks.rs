@@ -201,10 +201,9 @@ fn is_booting(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 
 fn run_alarm_check(call: &Invocation, local: bool) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Asking node {node} to report any local resource alarms ..."
-    ));
-    call.check_node()?;
+    ))?;
     let own = local.then(|| local_node_name(call)).transpose()?;
     let raised = active_alarms(call, own.as_deref())?;
     if raised.is_empty() {
@@ -242,10 +241,9 @@ pub fn run_api_check(
 
 fn check_virtual_hosts(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Checking if all vhosts are running on node {node} ..."
-    ));
-    call.check_node()?;
+    ))?;
     let success = format!("Node {node} reported all vhosts as running");
     run_api_check(
         call,
@@ -263,10 +261,9 @@ fn check_certificate_expiration(call: &Invocation) -> Result<CommandOutput, Comm
             "--within must be a number, and --unit must be days, weeks, months or years",
         ));
     }
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Checking certificate expiration on node {node} ..."
-    ));
-    call.check_node()?;
+    ))?;
     let success = format!("No certificates are expiring within {within} {unit}.");
     let path = format!("certificate-expiration/{within}/{unit}");
     run_api_check(call, &path, success, "Certificates expire")
@@ -323,10 +320,9 @@ pub fn warn_of_loss(result: &serde_json::Value) {
 
 fn check_quorum_critical(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Checking if node {node} is critical for quorum of any quorum queues ..."
-    ));
-    call.check_node()?;
+    ))?;
     let reply = call.request("GET", "/api/health/checks/node-is-quorum-critical", None)?;
     warn_of_loss(&reply.value);
     if is_single_node(call)? {
@@ -344,10 +340,9 @@ fn check_quorum_critical(call: &Invocation) -> Result<CommandOutput, CommandFail
 
 fn check_mirror_critical(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Checking if node {node} is critical for data safety of any classic mirrored queues ..."
-    ));
-    call.check_node()?;
+    ))?;
     let text = match is_single_node(call)? {
         true => single_node_text(node),
         false => format!(
@@ -359,10 +354,9 @@ fn check_mirror_critical(call: &Invocation) -> Result<CommandOutput, CommandFail
 
 fn check_initial_sync(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Checking if node {node} runs any quorum queues that have non-voter replicas ..."
-    ));
-    call.check_node()?;
+    ))?;
     let text = format!("Node {node} reported no queues with promotable replicas");
     call.about()?;
     check_passed(text)

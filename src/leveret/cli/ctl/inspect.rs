@@ -230,11 +230,10 @@ fn autocomplete(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 }
 
 fn server_version(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Asking node {} for its RabbitMQ version...",
         call.node()
-    ));
-    call.check_node()?;
+    ))?;
     let version = &call.about()?.version;
     Ok(CommandOutput::TextAndJson(
         version.clone(),
@@ -264,10 +263,9 @@ fn erlang_version(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 
 fn list_listeners(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Asking node {node} to report its protocol listeners ..."
-    ));
-    call.check_node()?;
+    ))?;
     let listeners = listeners(call)?;
     let lines: Vec<String> = listeners.iter().map(listener_line).collect();
     let all = listeners_json(&listeners, node);
@@ -366,11 +364,10 @@ pub fn format_bytes(bytes: u64, unit: &str) -> String {
 
 fn memory_breakdown(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let unit = size_unit(call)?;
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Reporting memory breakdown on node {}...",
         call.node()
-    ));
-    call.check_node()?;
+    ))?;
     let mut text = String::new();
     let mut value = Map::new();
     for (name, bytes, share) in memory_categories(&memory(call)?) {
@@ -382,11 +379,10 @@ fn memory_breakdown(call: &Invocation) -> Result<CommandOutput, CommandFailure> 
 }
 
 fn environment(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Application environment of node {} ...",
         call.node()
-    ));
-    call.check_node()?;
+    ))?;
     let settings = call.about()?.environment.clone();
     let text = erlang::environment("rabbit", &settings);
     Ok(CommandOutput::TextAndJson(
@@ -396,11 +392,10 @@ fn environment(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 }
 
 fn os_env(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Listing RabbitMQ-specific environment variables defined on node {}...",
         call.node()
-    ));
-    call.check_node()?;
+    ))?;
     let variables = call.about()?.variables.clone();
     let rows = variables.as_object().cloned().unwrap_or_default();
     let rows = rows

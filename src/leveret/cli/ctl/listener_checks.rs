@@ -21,10 +21,9 @@ fn connect_address(text: &str, port: u16) -> Option<SocketAddr> {
 
 pub fn check_port_connectivity(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Testing TCP connections to all active listeners on node {node} ..."
-    ));
-    call.check_node()?;
+    ))?;
     let listeners = listeners(call)?;
     let mut failed = Vec::new();
     for listener in &listeners {
@@ -62,10 +61,9 @@ pub fn check_port_listener(call: &Invocation) -> Result<CommandOutput, CommandFa
     let number: u16 = port
         .parse()
         .map_err(|_| CommandFailure::usage("port must be a number from 1 to 65535"))?;
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Asking node {node} if there's an active listener on port {port} ..."
-    ));
-    call.check_node()?;
+    ))?;
     let listeners = listeners(call)?;
     if listeners.iter().any(|listener| listener.port == number) {
         let text = format!("A listener for port {port} is running on node {node}.");
@@ -90,10 +88,9 @@ pub fn check_port_listener(call: &Invocation) -> Result<CommandOutput, CommandFa
 
 pub fn check_protocol_listener(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let (node, protocol) = (call.node(), call.arg("protocol"));
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Asking node {node} if there's an active listener for protocol {protocol} ..."
-    ));
-    call.check_node()?;
+    ))?;
     let path = super::client::api_path(&["health", "checks", "protocol-listener", protocol]);
     if call.request("GET", &path, None)?.is_success() {
         let text = format!("A listener for protocol {protocol} is running on node {node}.");

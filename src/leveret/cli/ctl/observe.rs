@@ -46,8 +46,7 @@ pub static COMMANDS: &[CommandSpec] = &[
 const DEFAULT_TAIL_LINES: u32 = 50;
 
 fn log_location(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    call.banner(format!("Log file location(s) on node {} ...", call.node()));
-    call.check_node()?;
+    call.begin_on_node(format!("Log file location(s) on node {} ...", call.node()))?;
     Ok(CommandOutput::Text(call.about()?.log_files.join("\n")))
 }
 
@@ -91,11 +90,10 @@ fn rotate_logs(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 
 #[allow(clippy::cast_precision_loss)]
 fn message_size_stats(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Gathering message size statistics of node {} ...",
         call.node()
-    ));
-    call.check_node()?;
+    ))?;
     let classes: Vec<MessageSizeBucket> = call.get_as("/control/message_sizes")?;
     let total = classes.iter().map(|class| class.count).sum::<u64>().max(1);
     let mut lower_bound = "0B".to_owned();

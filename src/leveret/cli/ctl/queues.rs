@@ -289,10 +289,9 @@ fn check_leaders(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         true => (vec!["all-vhosts"], "all vhosts".to_owned()),
         false => (vec!["vhost", vhost], format!("vhost {vhost}")),
     };
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Checking leader replicas of quorum queues matching '{pattern}' in {place} ..."
-    ));
-    call.check_node()?;
+    ))?;
     let path = api_path(&[&path[..], &scope, &["pattern", pattern]].concat());
     let reply = call.request("GET", &path, None)?;
     match reply.status {

@@ -156,8 +156,7 @@ fn status_json(call: &Invocation, facts: &NodeFacts) -> Value {
 
 fn status(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let unit = size_unit(call)?;
-    call.banner(format!("Status of node {} ...", call.node()));
-    call.check_node()?;
+    call.begin_on_node(format!("Status of node {} ...", call.node()))?;
     let facts = facts(call)?;
     let (overview, mut out) = (&facts.overview, TextReport::default());
     runtime(&mut out, &facts);
@@ -325,11 +324,10 @@ const REPORTED: [&str; 9] = [
 ];
 
 fn report(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Reporting server status of node {} ...\n",
         call.node()
-    ));
-    call.check_node()?;
+    ))?;
     let mut out = String::new();
     for name in REPORTED {
         let Some(spec) = super::table::find(call.tool, name) else {

@@ -79,10 +79,9 @@ fn cipher_suites(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
             return Err(CommandFailure::usage(text));
         }
     };
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Listing available cipher suites {title} on node {node} ..."
-    ));
-    call.check_node()?;
+    ))?;
     call.about()?;
     let suites = match format {
         "openssl" => json!(SUITES),
@@ -93,11 +92,10 @@ fn cipher_suites(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 }
 
 fn tls_versions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
-    call.banner(format!(
+    call.begin_on_node(format!(
         "Listing all TLS versions supported by the runtime on node {} ...",
         call.node()
-    ));
-    call.check_node()?;
+    ))?;
     call.about()?;
     let versions = ["tlsv1.3", "tlsv1.2"];
     Ok(CommandOutput::TextAndJson(
@@ -108,8 +106,7 @@ fn tls_versions(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
 
 fn certificates(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
     let node = call.node();
-    call.banner(format!("Certificates of node {node} ..."));
-    call.check_node()?;
+    call.begin_on_node(format!("Certificates of node {node} ..."))?;
     let all = call.get("/control/certificates")?;
     let rows: Vec<ListenerCertificates> = decode_body(&all)?;
     if rows.is_empty() {
