@@ -90,6 +90,9 @@ pub struct ChangedMessages {
 }
 
 shapes! {
+    /// The response to `POST /api/exchanges/VHOST/EXCHANGE/publish`.
+    #[allow(missing_docs)]
+    PublishedMessage { routed: bool }
     /// The response to `POST /api/leveret/queues/VHOST/QUEUE/messages`. It names each message as the request did.
     #[allow(missing_docs)]
     MessageActionResult { done: u64, missing: Vec<Value>, kept: Vec<KeptMessage> }

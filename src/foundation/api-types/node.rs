@@ -11,6 +11,13 @@ shapes! {
     ClusterEvent { time: u64, kind: String, about: String, what: String }
     /// The response of `GET /api/leveret/outage`.
     OutageCounts { unreachable_nodes: usize, sets_without_leader: usize, topology_has_leader: bool }
+    /// The fields of the health checks on queues. `warning` names the messages that a stop would lose, and `waiting_for` its obstacles.
+    QueueHealth {
+        #[serde(default, skip_serializing_if = "Option::is_none")] warning: Option<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")] queues: Option<Vec<AffectedQueue>>,
+        #[serde(default, skip_serializing_if = "Option::is_none")] waiting_for: Option<Vec<String>>
+    }
+    AffectedQueue { name: String, readable_name: String, virtual_host: String, r#type: String }
     /// A row of `GET /api/queues/quorum/VHOST/QUEUE/status`. An index is null if the responding node does not know it.
     QuorumMember {
         #[serde(rename = "Node Name")] node: Option<String>, #[serde(rename = "Raft State")] state: String,

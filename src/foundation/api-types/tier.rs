@@ -67,3 +67,9 @@ pub struct SetTierStatus {
     /// The reasons why its leader's work is failing.
     pub problems: BTreeSet<String>,
 }
+
+shapes! {
+    /// The response to `DELETE /api/leveret/tier/objects/KEY`.
+    #[allow(missing_docs)]
+    DiscardedObject { messages: u64 }
+}

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use leveret::config::Config;
-use leveret_api_types::messages::{MessagePage, MessageRow};
+use leveret_api_types::messages::{MessagePage, MessageRow, PublishedMessage};
 use leveret_api_types::rows::QueueRow;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -140,10 +140,10 @@ pub fn publish(
         "payload_encoding": encoding,
     });
     let path = api_path(&["exchanges", vhost, "amq.default", "publish"]);
-    let response = api_send(config, "POST", &path, &message)?;
-    match response["routed"].as_bool() {
-        Some(true) => Ok(notice + "published\n"),
-        _ => Err(format!("queue '{queue}' did not accept the message")),
+    let response: PublishedMessage = api_call(config, "POST", &path, &message)?;
+    match response.routed {
+        true => Ok(notice + "published\n"),
+        false => Err(format!("queue '{queue}' did not accept the message")),
     }
 }
 

@@ -7,9 +7,11 @@ use clap::Subcommand;
 use leveret::config::Config;
 use serde_json::{Value, json};
 
-use super::ctl::client::api_path;
+use super::ctl::client::{api_path, decode};
 use super::message::{api_call, api_request, api_send};
-use leveret_api_types::tier::{RECALL_PARAMETER, SetTierStatus, TierReport, UNUSED_ADVICE};
+use leveret_api_types::tier::{
+    DiscardedObject, RECALL_PARAMETER, SetTierStatus, TierReport, UNUSED_ADVICE,
+};
 use leveret_bucket::{Bucket, BucketSettings};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(600);
@@ -175,8 +177,8 @@ pub fn tier(config: &Config, command: &TierCommand) -> Result<String, String> {
             let path = api_path(&["leveret", "tier", "objects", key]);
             let body = api_request(config, "DELETE", &path, &Value::Null)?.into_body_if_found()?;
             let missing = || format!("no broker set with a leader uses the object '{key}'");
-            let body = body.ok_or_else(missing)?;
-            Ok(format!("gave up {} messages\n", body["messages"]))
+            let discarded: DiscardedObject = decode(&body.ok_or_else(missing)?)?;
+            Ok(format!("gave up {} messages\n", discarded.messages))
         }
     }
 }

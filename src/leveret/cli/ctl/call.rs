@@ -8,6 +8,7 @@ use clap::ArgMatches;
 use leveret::config::Config;
 use leveret::config::environment::plugins::EnabledPlugins;
 use leveret_api_types::control::NodeStatus;
+use leveret_api_types::node::QueueHealth;
 use leveret_api_types::rows::NodeRow;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -427,8 +428,8 @@ impl Invocation {
 
 /// Returns why a health check has failed. The quorum check lists what it waits for.
 pub fn failure_reason(reply: &ControlResponse) -> String {
-    decode::<Vec<String>>(&reply.value["waiting_for"])
-        .map_or_else(|_| reply.reason(), |reasons| reasons.join("; "))
+    let QueueHealth { waiting_for, .. } = decode(&reply.value).unwrap_or_default();
+    waiting_for.map_or_else(|| reply.reason(), |reasons| reasons.join("; "))
 }
 
 /// Converts an error response to a failure in RabbitMQ's format.

@@ -1,11 +1,13 @@
 //! Health check commands. They exit with 0 or 69, and print the texts that existing probes match.
 
 use leveret_api_types::control::Phase;
+use leveret_api_types::node::QueueHealth;
 use leveret_api_types::overview::DeprecatedFeature;
 use leveret_api_types::rows::PolicyRow;
 use serde_json::json;
 
 use super::call::{Invocation, failure_reason};
+use super::client::decode;
 use super::inspect::{active_alarms, describe_alarm, local_node_name};
 use super::listener_checks::{
     check_port_connectivity, check_port_listener, check_protocol_listener,
@@ -313,7 +315,7 @@ fn single_node_text(node: &str) -> String {
 
 /// Prints the warning of the check `node-is-quorum-critical`, which names the messages that a stop would lose.
 pub fn warn_of_loss(result: &serde_json::Value) {
-    if let Some(warning) = result["warning"].as_str() {
+    if let Some(warning) = decode::<QueueHealth>(result).unwrap_or_default().warning {
         eprintln!("Warning: {warning}");
     }
 }

@@ -1,6 +1,7 @@
 //! Commands that act on queues and connections, including those of `rabbitmq-queues` and `rabbitmq-streams`.
 
 use leveret_api_types::messages::MessagePage;
+use leveret_api_types::node::QueueHealth;
 use leveret_api_types::rows::{ConnectionRow, QueueRow};
 use serde_json::json;
 
@@ -305,9 +306,9 @@ fn check_leaders(call: &Invocation) -> Result<CommandOutput, CommandFailure> {
         }
         _ => return Err(api_failure(&reply)),
     }
-    let queues = &reply.value["queues"];
-    let lines = queues.as_array().into_iter().flatten().map(|queue| {
-        let name = queue["readable_name"].as_str().unwrap_or_default();
+    let QueueHealth { queues, .. } = decode_body(&reply.value)?;
+    let lines = queues.iter().flatten().map(|queue| {
+        let name = &queue.readable_name;
         format!("{name} does not have an elected leader replica or the replica was unresponsive")
     });
     let text = lines.collect::<Vec<_>>().join("\n");

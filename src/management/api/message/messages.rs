@@ -11,7 +11,7 @@ use crate::api::web::json as values;
 use crate::api::web::request::{JsonBody, check_short};
 use crate::api::{ApiResponse, Context, HandlerResult};
 use leveret_amqp::{Properties, RawProperties};
-use leveret_api_types::messages::MessageRow;
+use leveret_api_types::messages::{MessageRow, PublishedMessage};
 use leveret_core::{FetchedMessage, SettleOutcome};
 
 /// The maximum number of messages in one get request.
@@ -48,7 +48,7 @@ pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> HandlerR
     let routed = direct
         .publish(&exchange, &routing_key.into(), &properties, payload.into())
         .await?;
-    Ok(ApiResponse::Json(json!({"routed": routed})))
+    Ok(ApiResponse::Json(json!(PublishedMessage { routed })))
 }
 
 fn parse_properties(body: &JsonBody) -> Result<Properties, ApiError> {

@@ -12,6 +12,7 @@ use super::peers;
 use crate::api::web::error::{ApiError, require_found};
 use crate::api::web::list;
 use crate::api::{Api, ApiResponse, Context, HandlerResult, doctor};
+use leveret_api_types::node::{AffectedQueue, QueueHealth};
 use leveret_base::SetId;
 use leveret_core::alarm::Alarm;
 use leveret_topology::QueueRecord;
@@ -303,10 +304,10 @@ fn loss_by_stop(context: &Context) -> Option<String> {
 
 /// Checks whether the topology or any broker set would be unavailable without this node. `waiting_for` says why.
 pub async fn quorum_critical(context: &Context) -> HandlerResult {
-    let mut result = json!({});
-    if let Some(loss) = loss_by_stop(context) {
-        result["warning"] = json!(loss);
-    }
+    let mut result = json!(QueueHealth {
+        warning: loss_by_stop(context),
+        ..QueueHealth::default()
+    });
     if context.node().cluster.other_nodes().is_empty() {
         result["reason"] = json!("single node cluster");
         return ok(result);
@@ -330,10 +331,14 @@ pub async fn quorum_critical(context: &Context) -> HandlerResult {
             .map(|(reason, sets)| format!("{reason} ({})", sets.join(", "))),
     );
     let critical = Vec::from_iter(obstacles.iter().map(|obstacle| obstacle.set));
-    failed(
-        "There are quorum queues that would lose their quorum if the target node is shut down",
-        json!({"queues": queues_in(context, &critical, |_| true), "waiting_for": waiting_for}),
-    )
+    let details = QueueHealth {
+        warning: None,
+        queues: Some(queues_in(context, &critical, |_| true)),
+        waiting_for: Some(waiting_for),
+    };
+    let reason =
+        "There are quorum queues that would lose their quorum if the target node is shut down";
+    failed(reason, json!(details))
 }
 
 pub async fn leaderless(context: &Context, pattern: &str) -> HandlerResult {
@@ -359,7 +364,12 @@ fn check_leaderless(context: &Context, vhost: Option<&str>, pattern: &str) -> Ha
         false => queues_in(context, &sets, wanted),
     };
     let reason = "There are quorum queues without an elected leader";
-    verdict(queues.is_empty(), reason, json!({"queues": queues}))
+    let passed = queues.is_empty();
+    let details = QueueHealth {
+        queues: Some(queues),
+        ..QueueHealth::default()
+    };
+    verdict(passed, reason, json!(details))
 }
 
 /// Returns up to 100 queues in these broker sets that satisfy `wanted`.
@@ -367,20 +377,18 @@ fn queues_in(
     context: &Context,
     sets: &[SetId],
     wanted: impl Fn(&QueueRecord) -> bool,
-) -> Vec<Value> {
+) -> Vec<AffectedQueue> {
     context.read_topology(|topology| {
         let queues = topology.listed_queues();
         let queues = queues.filter(|queue| sets.iter().any(|set| queue.has_part_in(*set)));
         queues
             .filter(|queue| wanted(queue))
             .take(100)
-            .map(|queue| {
-                json!({
-                    "name": queue.name,
-                    "readable_name": queue.title(),
-                    "virtual_host": &*queue.vhost,
-                    "type": queue.kind.name(),
-                })
+            .map(|queue| AffectedQueue {
+                name: queue.name.clone(),
+                readable_name: queue.title(),
+                virtual_host: queue.vhost.to_string(),
+                r#type: queue.kind.name().to_owned(),
             })
             .collect()
     })

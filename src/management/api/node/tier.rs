@@ -6,7 +6,7 @@ use serde_json::json;
 use super::{node_query::TierQuery, peers};
 use crate::api::web::error::ApiError;
 use crate::api::{Api, ApiResponse, Context, HandlerResult};
-use leveret_api_types::tier::{NodeTierStatus, RECALL_PARAMETER, TierReport};
+use leveret_api_types::tier::{DiscardedObject, NodeTierStatus, RECALL_PARAMETER, TierReport};
 
 /// A request to every node.
 #[derive(Debug, Serialize, Deserialize)]
@@ -106,9 +106,10 @@ pub async fn claim(context: &Context) -> HandlerResult {
 
 pub async fn discard(context: &Context, key: &str) -> HandlerResult {
     let responses = ask_nodes(context, TierRequest::Discard(key.to_owned())).await?;
-    let found = |one: &TierResponse| matches!(one, TierResponse::Discarded { messages: Some(_) });
-    let response = responses.into_iter().find(found);
-    Ok(ApiResponse::Json(json!(
-        response.ok_or_else(ApiError::not_found)?
-    )))
+    let found = responses.into_iter().find_map(|one| match one {
+        TierResponse::Discarded { messages } => messages,
+        _ => None,
+    });
+    let messages = found.ok_or_else(ApiError::not_found)?;
+    Ok(ApiResponse::Json(json!(DiscardedObject { messages })))
 }
