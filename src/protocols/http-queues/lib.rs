@@ -12,6 +12,7 @@ mod declarations;
 mod digest;
 mod error;
 mod health;
+mod legacy;
 mod listener;
 mod md5_lanes;
 mod messages;

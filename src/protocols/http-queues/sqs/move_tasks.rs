@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 use super::error::{self, SqsError};
 use super::{ActionResult, SqsCall, respond_with};
 use crate::error::uuid;
+use crate::legacy;
 use crate::settings::{text_setting, text_value};
 use leveret_amqp::value::table;
 use leveret_base::text::percent_encode;
@@ -267,6 +268,7 @@ fn record_result(task: &mut Value, result: Option<ShovelResult>) {
 
 /// Converts a stored task to its form in a response.
 fn render_task(mut task: Value) -> Value {
+    legacy::add_move_status(&mut task);
     let id = task.as_object_mut().and_then(|task| task.remove("id"));
     if task["Status"] == "RUNNING" {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -274,9 +276,6 @@ fn render_task(mut task: Value) -> Value {
             &text(&id.unwrap_or_default()),
             &text(&task["SourceArn"])
         ));
-    } else if task.get("Status").is_none() {
-        // Release 0.2.0 stored no result for a task that had completed.
-        task["Status"] = json!("COMPLETED");
     }
     task
 }
