@@ -20,7 +20,7 @@ use leveret_base::Timestamp;
 use leveret_http::{ClusterServices, ShovelRefused, ShovelResult, TimeLimits};
 use leveret_queue::set::QueueStats;
 use leveret_shovel::COMPONENT;
-use leveret_topology::{QueueRecord, SettingsCommand};
+use leveret_topology::QueueRecord;
 
 /// Returns the operations of `api` that other front ends use.
 pub fn cluster_services(api: &Arc<Api>) -> Box<dyn ClusterServices> {
@@ -150,11 +150,7 @@ async fn shovel_result(api: &Arc<Api>, vhost: &str, name: &str) -> Option<Shovel
 }
 
 async fn stop_shovel(api: &Arc<Api>, vhost: &str, name: &str) {
-    let delete = SettingsCommand::DeleteParameter {
-        component: COMPONENT.to_owned(),
-        vhost: vhost.to_owned(),
-        name: name.to_owned(),
-    };
+    let delete = policies::parameter_deletion(COMPONENT, vhost, name);
     let deleted = context(api, ApiUser::operator())
         .change_settings(delete)
         .await;

@@ -15,7 +15,7 @@ use leveret_amqp::AMQPValue;
 use leveret_api_types::shovels::{EndedShovel, ShovelRow, ShovelRowState};
 use leveret_base::{Clock, Timestamp, WallClock, date_and_time};
 use leveret_shovel::{COMPONENT, ShovelView, shovel_type};
-use leveret_topology::{ParameterKey, SettingsCommand};
+use leveret_topology::ParameterKey;
 
 /// Returns a shovel's definition rather than its status, as RabbitMQ does.
 pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
@@ -31,11 +31,7 @@ pub async fn get(context: &Context, vhost: &str, name: &str) -> HandlerResult {
 
 pub async fn delete(context: &Context, vhost: &str, name: &str) -> HandlerResult {
     stored(context, vhost, name)?;
-    let delete = SettingsCommand::DeleteParameter {
-        component: COMPONENT.to_owned(),
-        vhost: vhost.to_owned(),
-        name: name.to_owned(),
-    };
+    let delete = policies::parameter_deletion(COMPONENT, vhost, name);
     context.change_settings(delete).await?;
     Ok(ApiResponse::NoContent)
 }

@@ -21,6 +21,11 @@ const BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Above this size of all properties, a response is rendered one message at a time. Decoded headers can take a hundred times their size.
 const RENDERED_PROPERTY_BYTES_MAX: usize = 256 * 1024;
 
+fn unsupported_encoding(name: Option<&str>) -> ApiError {
+    let name = name.unwrap_or("none");
+    ApiError::bad_request(format!("{{unsupported_encoding,{name}}}"))
+}
+
 pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> HandlerResult {
     let exchange = name_from_path(exchange);
     if !exchanges::exists(context, vhost, exchange) {
@@ -35,10 +40,7 @@ pub async fn publish(context: &Context, vhost: &str, exchange: &str) -> HandlerR
         Some("base64") => STANDARD
             .decode(payload)
             .map_err(|_| ApiError::bad_request("payload is not base64"))?,
-        other => {
-            let reason = format!("{{unsupported_encoding,{}}}", other.unwrap_or("none"));
-            return Err(ApiError::bad_request(reason));
-        }
+        other => return Err(unsupported_encoding(other)),
     };
     let properties = parse_properties(&body)?.encode();
     // The parsed request is another copy of the payload, and the publish may have to wait.
@@ -140,10 +142,7 @@ pub async fn get(context: &Context, vhost: &str, queue: &str) -> HandlerResult {
     let force_base64 = match body.text("encoding")?.as_deref() {
         Some("auto") => false,
         Some("base64") => true,
-        other => {
-            let reason = format!("{{unsupported_encoding,{}}}", other.unwrap_or("none"));
-            return Err(ApiError::bad_request(reason));
-        }
+        other => return Err(unsupported_encoding(other)),
     };
     let count = body.integer("count")?.unwrap_or(1).clamp(0, COUNT_MAX);
     let truncate = body

@@ -75,11 +75,7 @@ fn parse_state(query: &PeekParameters, since: Timestamp) -> Result<MessageState,
 
 fn parse_query(query: &PeekParameters, in_order: bool) -> Result<PeekQuery, ApiError> {
     let now = WallClock.now();
-    let time = |name| {
-        let text = query.get(name);
-        text.map(|text| time_parser::parse_time(text, now))
-            .transpose()
-    };
+    let time = |name| time_parser::parse_if_set(query.get(name), now);
     let since = time("since")?.unwrap_or_default();
     let header = query.get("header").map(|header| {
         let pair = MessageFilter::parse_header(header);

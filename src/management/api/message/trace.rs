@@ -54,11 +54,7 @@ const QUERY_PARAMETERS: [&str; 11] = [
 
 fn parse_query(vhost: &str, query: &TraceParameters) -> Result<TraceQuery, ApiError> {
     let now = WallClock.now();
-    let time = |name| {
-        let text = query.get(name);
-        text.map(|text| time_parser::parse_time(text, now))
-            .transpose()
-    };
+    let time = |name| time_parser::parse_if_set(query.get(name), now);
     let header = query.get("header").map(|header| {
         let pair = header.split_once('=').filter(|(name, _)| !name.is_empty());
         let pair = pair.map(|(name, value)| (name.to_owned(), value.to_owned()));

@@ -292,6 +292,14 @@ pub fn parameter_commands(
     }])
 }
 
+pub fn parameter_deletion(component: &str, vhost: &str, name: &str) -> SettingsCommand {
+    SettingsCommand::DeleteParameter {
+        component: component.to_owned(),
+        vhost: vhost.to_owned(),
+        name: name.to_owned(),
+    }
+}
+
 /// Checks that the caller may change a parameter, and returns whether it exists.
 fn authorize_parameter_change(
     context: &Context,
@@ -322,11 +330,7 @@ pub async fn delete_parameter(
     };
     let commands = match component {
         "vhost-limits" => vec![clear(LimitKind::Connections), clear(LimitKind::Queues)],
-        _ => vec![SettingsCommand::DeleteParameter {
-            component: component.to_owned(),
-            vhost: vhost.to_owned(),
-            name: name.to_owned(),
-        }],
+        _ => vec![parameter_deletion(component, vhost, name)],
     };
     for command in commands {
         context.change_settings(command).await?;

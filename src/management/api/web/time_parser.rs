@@ -23,6 +23,11 @@ pub fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp, ApiError> {
     })
 }
 
+/// Applies [`parse_time`] to a query parameter that may be absent.
+pub fn parse_if_set(text: Option<&String>, now: Timestamp) -> Result<Option<Timestamp>, ApiError> {
+    text.map(|text| parse_time(text, now)).transpose()
+}
+
 fn parse(text: &str, now: Timestamp) -> Result<Timestamp, ApiError> {
     if let Ok(number) = text.parse::<u64>() {
         if (1..TIME_SECONDS_FROM).contains(&number) {
