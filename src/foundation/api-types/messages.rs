@@ -81,15 +81,12 @@ pub struct MessagePage {
     pub skipped_sets: Vec<u32>,
 }
 
-/// The response to `POST /api/queues/VHOST/QUEUE/cancel` or `reschedule`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ChangedMessages {
-    /// The number of messages that had the key.
-    pub messages: u64,
-}
-
 shapes! {
+    /// The response to `POST /api/queues/VHOST/QUEUE/cancel` or `reschedule`.
+    ChangedMessages {
+        /// The number of messages that had the key.
+        messages: u64
+    }
     /// The response to `POST /api/exchanges/VHOST/EXCHANGE/publish`.
     #[allow(missing_docs)]
     PublishedMessage { routed: bool }
