@@ -269,7 +269,15 @@ pub async fn ask_node<Q: Query>(
     node: NodeId,
     query: Q,
 ) -> Result<Q::Response, ApiError> {
-    let request: NodeQuery = query.into();
+    let response = response_of(context, node, query.into()).await?;
+    Q::decode(response).ok_or_else(|| ApiError::unavailable("the node's response is malformed"))
+}
+
+async fn response_of(
+    context: &Context,
+    node: NodeId,
+    request: NodeQuery,
+) -> Result<Value, ApiError> {
     let response = match node == context.node().cluster.node() {
         true => handle_request(&context.api, &request).await,
         false => match query_others(context, &request, Some(&[node])).await.pop() {
@@ -281,7 +289,7 @@ pub async fn ask_node<Q: Query>(
         let reason = "the node runs an older release that does not support this request";
         return Err(ApiError::bad_request(reason));
     }
-    Q::decode(response).ok_or_else(|| ApiError::unavailable("the node's response is malformed"))
+    Ok(response)
 }
 
 /// Returns the filter for the connections and channels that the user may see: all for monitoring users, otherwise their own.
@@ -336,16 +344,6 @@ async fn all_keys<R, Q: Query<Response = Clients<R>>>(
     keys
 }
 
-fn rendered<R: Serialize>(response: Result<Clients<R>, ApiError>) -> Vec<Option<Value>> {
-    match response {
-        Ok(Clients::Rows(rows)) => rows
-            .into_iter()
-            .map(|row| row.map(|row| json!(row)))
-            .collect(),
-        _ => Vec::new(),
-    }
-}
-
 /// Fetches the rows for these keys, in the same order. Connections and channels that have since closed are omitted.
 pub async fn client_rows(
     context: &Context,
@@ -375,19 +373,20 @@ pub async fn client_rows(
             ranges,
             ..ClientQuery::default()
         };
-        let rows = match kind {
-            ClientKind::Connections => {
-                rendered(ask_node(context, node, ConnectionsQuery { clients }).await)
-            }
-            ClientKind::Channels => {
-                rendered(ask_node(context, node, ChannelsQuery { clients }).await)
-            }
+        let request = match kind {
+            ClientKind::Connections => ConnectionsQuery { clients }.into(),
+            ClientKind::Channels => ChannelsQuery { clients }.into(),
+        };
+        // The rows are only passed on, and decoding them would double the cost of a long list.
+        let rows = match response_of(context, node, request).await {
+            Ok(Value::Array(rows)) => rows,
+            _ => Vec::new(),
         };
         (indexes, rows)
     });
     for (indexes, found) in join_all(requests).await {
         for (at, row) in indexes.into_iter().zip(found) {
-            rows[at] = row;
+            rows[at] = Some(row).filter(|row| !row.is_null());
         }
     }
     rows.into_iter().flatten().collect()
