@@ -13,7 +13,9 @@ use serde_json::{Map, Value, json};
 
 use super::connections;
 use crate::api::message::history::SampleRanges;
-use crate::api::node::node_query::{ClientQuery, Clients, ConsumersQuery, HoldersQuery, SentKey};
+use crate::api::node::node_query::{
+    ClientList, ClientQuery, ConsumersQuery, HoldersQuery, SentKey,
+};
 use crate::api::node::peers::{self, ClientFilter};
 use crate::api::statistics::samples::{MESSAGES, SampledObject, messages};
 use crate::api::web::error::ApiError;
@@ -65,9 +67,9 @@ pub(crate) async fn describe_connections(
 }
 
 /// Returns the keys or the rows of this node's channels.
-pub async fn answer(api: &Api, query: &ClientQuery) -> Clients<ChannelRow> {
+pub async fn answer(api: &Api, query: &ClientQuery) -> ClientList<ChannelRow> {
     let Some(wanted) = &query.rows else {
-        return Clients::Keys(keys(api, &query.filter));
+        return ClientList::Keys(keys(api, &query.filter));
     };
     let mut clients: HashMap<u64, Arc<Client>> = HashMap::default();
     for (session, _) in wanted {
@@ -99,7 +101,7 @@ pub async fn answer(api: &Api, query: &ClientQuery) -> Clients<ChannelRow> {
         }
         Some(row)
     });
-    Clients::Rows(rows.collect())
+    ClientList::Rows(rows.collect())
 }
 
 fn row(

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::api::message::history::SampleRanges;
 use crate::api::node::node_query::{
-    ClientQuery, Clients, ConnectionAction, ConnectionClose, SentKey,
+    ClientList, ClientQuery, ConnectionAction, ConnectionClose, SentKey,
 };
 use crate::api::node::peers::{self, ClientFilter, ClientKey, ClientKind};
 use crate::api::statistics::samples::{BYTES, SampledObject, bytes};
@@ -115,15 +115,15 @@ pub fn key(client: &Client, number: u16, name: String) -> SentKey {
 }
 
 /// Returns the keys or the rows of this node's connections.
-pub fn answer(api: &Api, query: &ClientQuery) -> Clients<ConnectionRow> {
+pub fn answer(api: &Api, query: &ClientQuery) -> ClientList<ConnectionRow> {
     let Some(wanted) = &query.rows else {
-        return Clients::Keys(keys(api, &query.filter));
+        return ClientList::Keys(keys(api, &query.filter));
     };
     let rows = wanted.iter().map(|(session, _)| {
         let client = api.node.clients.get(SessionId(*session))?;
         Some(row(api, &client, query.ranges))
     });
-    Clients::Rows(rows.collect())
+    ClientList::Rows(rows.collect())
 }
 
 fn check_may_close(context: &Context, key: &ClientKey) -> Result<(), ApiError> {

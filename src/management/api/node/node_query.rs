@@ -103,8 +103,8 @@ queries! {
     FederationLinks: FederationLinksQuery {} -> Vec<FederationLinkRow>;
     #[serde(rename = "restart federation link")]
     RestartFederationLink: FederationLinkRestart { vhost: String, id: String } -> bool;
-    Connections: ConnectionsQuery { #[serde(flatten)] clients: ClientQuery } -> Clients<ConnectionRow>;
-    Channels: ChannelsQuery { #[serde(flatten)] clients: ClientQuery } -> Clients<ChannelRow>;
+    Connections: ConnectionsQuery { #[serde(flatten)] clients: ClientQuery } -> ClientList<ConnectionRow>;
+    Channels: ChannelsQuery { #[serde(flatten)] clients: ClientQuery } -> ClientList<ChannelRow>;
     Vhosts: VhostsQuery { vhost: Option<String>, #[serde(default)] ranges: SampleRanges } -> NodeVhosts;
     /// Each row is a vhost and a name. The response has each exchange's counters by name.
     Exchanges: ExchangesQuery { rows: Vec<(String, String)>, #[serde(default)] ranges: SampleRanges } -> Vec<Map<String, Value>>;
@@ -169,7 +169,7 @@ pub struct ClientQuery {
 /// The response to a [`ClientQuery`]. The row of a connection or channel that has closed is `None`.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Clients<R> {
+pub enum ClientList<R> {
     Keys(Vec<SentKey>),
     Rows(Vec<Option<R>>),
 }
@@ -252,11 +252,11 @@ mod test {
         let keys = json!([["/", "c", u64::MAX, 0, "u", "internal"]]);
         assert!(matches!(
             round_trip::<ConnectionsQuery>(&keys),
-            Clients::Keys(_)
+            ClientList::Keys(_)
         ));
         assert!(matches!(
             round_trip::<ChannelsQuery>(&keys),
-            Clients::Keys(_)
+            ClientList::Keys(_)
         ));
         let mut connection = json!({
             "name": "c", "vhost": "/", "user": "u", "user_who_performed_action": "u", "node": "n", "protocol": "AMQP 0-9-1",
@@ -271,7 +271,7 @@ mod test {
         });
         crate::api::message::history::add(&mut connection, &more);
         let rows = round_trip::<ConnectionsQuery>(&json!([connection, null]));
-        assert!(matches!(rows, Clients::Rows(_)));
+        assert!(matches!(rows, ClientList::Rows(_)));
         let channel = json!({
             "name": "c (1)", "number": 1, "vhost": "/", "user": "u", "user_who_performed_action": "u", "node": "n", "state": "running",
             "connection_details": {"name": "c", "peer_host": "::1", "peer_port": 2}, "consumer_count": 0, "confirm": true,
@@ -281,7 +281,7 @@ mod test {
             "consumer_details": [], "publishes": [], "deliveries": [],
         });
         let rows = round_trip::<ChannelsQuery>(&json!([null, channel]));
-        assert!(matches!(rows, Clients::Rows(_)));
+        assert!(matches!(rows, ClientList::Rows(_)));
     }
 
     fn check_statistics() {

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::node_query::{
-    ChannelsQuery, ClientQuery, Clients, ConnectionsQuery, NodeQuery, Query, SentKey,
+    ChannelsQuery, ClientList, ClientQuery, ConnectionsQuery, NodeQuery, Query, SentKey,
 };
 use super::{events, health, log, nodes, overview, sets, tier};
 use crate::api::access::vhosts;
@@ -326,7 +326,7 @@ pub async fn client_keys(
 }
 
 /// Adds the other nodes' keys to the local ones, unless the filter names a client of this node.
-async fn all_keys<R, Q: Query<Response = Clients<R>>>(
+async fn all_keys<R, Q: Query<Response = ClientList<R>>>(
     context: &Context,
     filter: &ClientFilter,
     local: Vec<SentKey>,
@@ -336,7 +336,7 @@ async fn all_keys<R, Q: Query<Response = Clients<R>>>(
     let mut keys = Vec::from_iter(local.into_iter().map(|key| ClientKey::on_node(key, own)));
     if filter.name.is_none() || keys.is_empty() {
         for (node, _, response) in query_others(context, &request, None).await {
-            if let Some(Clients::Keys(sent)) = Q::decode(response) {
+            if let Some(ClientList::Keys(sent)) = Q::decode(response) {
                 keys.extend(sent.into_iter().map(|key| ClientKey::on_node(key, node)));
             }
         }
