@@ -1,4 +1,4 @@
-//! What one node has observed: its log, the cluster's events, an outage and a queue's replicas. Times are in ms since the Unix epoch.
+//! The responses for logs, cluster events, outages, health checks and queue replicas. Times are in ms since the Unix epoch.
 #![allow(missing_docs)]
 
 shapes! {
